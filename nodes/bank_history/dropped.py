@@ -7,6 +7,8 @@ from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec import Struct
+
 from interbank.csv_writer import Amount, CsvWriter, Row
 from interbank.names import format_transaction_id
 from interbank.sanitize import escape_unprintable
@@ -36,6 +38,55 @@ class DroppedPosting(NamedTuple):
     key: IdempotencyKey
     kind: Kind
     counterparty: str
+
+
+class DroppedKind(Struct):
+    """The number of dropped transactions of one kind, and the money that they had moved, in minor units."""
+
+    count: int = 0
+    total_minor: int = 0
+
+
+class DroppedTransfer(Struct):
+    """A dropped withdrawal or settlement, whose real money may have been paid outside the cluster."""
+
+    payer: str
+    payee: str
+    amount_minor: int
+    at_us: int
+
+
+class DroppedSummary(Struct):
+    """What an operator must know about the dropped postings before accepting their loss."""
+
+    postings: int = 0
+    currency: str = ""
+    kinds: dict[str, DroppedKind] = {}
+    """The transactions, by the lower-case name of their kind."""
+    payouts: list[DroppedTransfer] = []
+    settlements: list[DroppedTransfer] = []
+
+    def add(self, postings: Iterable[DroppedPosting], *, are_grouped: bool) -> None:
+        """Count ``postings``. If those of each transaction ``are_grouped``, only one key is kept in memory."""
+        seen = set[IdempotencyKey]()
+        for posting in postings:
+            self.postings += 1
+            if posting.key in seen:
+                continue
+            if are_grouped:
+                seen.clear()
+            seen.add(posting.key)
+            self.currency, moved_minor = posting.currency, abs(posting.amount_minor)
+            kind = self.kinds.setdefault(posting.kind.name.lower(), DroppedKind())
+            kind.count, kind.total_minor = kind.count + 1, kind.total_minor + moved_minor
+            if posting.kind is Kind.WITHDRAWAL:
+                self.payouts.append(
+                    DroppedTransfer(posting.counterparty, posting.account, moved_minor, posting.at_us)
+                )
+            elif posting.kind is Kind.SETTLEMENT:
+                parties = posting.account, posting.counterparty
+                debtor, creditor = parties if posting.amount_minor > 0 else reversed(parties)
+                self.settlements.append(DroppedTransfer(debtor, creditor, moved_minor, posting.at_us))
 
 
 class _Party(NamedTuple):

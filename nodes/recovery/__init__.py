@@ -5,6 +5,7 @@ replaces. Start reading at `roll_forward`:
 
     roll_forward   runs the stages: survey, roll forward, audit, confirm, record and swap
     options        describes what the operator has asked for
+    result         describes what a recovery does, and remembers that until the gateway starts
     survey         finds out which databases are missing, stale or damaged
     manifest       authenticates a backup, and verifies its files
     copies         stages a backup's copy of a database, or the node's own
@@ -12,7 +13,7 @@ replaces. Start reading at `roll_forward`:
     gateway        replays the commit log, and records the recovery
     rescue         adds the later transactions that surviving ledgers prove, and drops the incomplete ones
     rules          derives the gateway's records from the banks' records, without any I/O
-    point_in_time  goes back to an earlier time, without bringing back withdrawn access
+    point_in_time  goes back to an earlier time, keeping only the access that existed both then and at the end
     access         ends the sessions and activation links
     truncation     records that outcomes may have been lost, so that webhook endpoints are told
     old_endpoints  takes the webhook endpoints of release 2.0 from a backup

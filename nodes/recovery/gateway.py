@@ -19,6 +19,7 @@ from nodes.core.hash_chain import ChainHead, HashChain, PeerCheckpoint
 from nodes.core.models import Outcome
 from nodes.core.process_names import GATEWAY
 from nodes.core.records import LogPosition, Recovery, encode_checkpoints
+from nodes.core.registry import DeclaredUser
 from nodes.core.validation import format_payment_id
 from nodes.recovery.access import end_sessions
 from nodes.recovery.copies import Copy
@@ -49,6 +50,10 @@ class GatewayRecovery(Struct, frozen=True, kw_only=True):
     reason: str
     heads: Heads
     time_zone: tzinfo = UTC
+    declared: Sequence[DeclaredUser] = ()
+    """The users that are declared in users.json."""
+    has_current_users_file: bool = False
+    """Whether ``declared`` comes from the file that the next start will apply."""
     ordered_at_us: int = field(default_factory=lambda: time.time_ns() // 1000)
 
 
@@ -117,7 +122,12 @@ async def choose_start(own: Database | None, backup: Backup | None, heads: Heads
             start = _examine(own, await store.tables.position(), heads)
         if not _is_abandoned(start, heads):
             starts.append(start)
-    return max(starts, key=lambda start: (start.position.head.number, start.position.serial))
+    return max(starts, key=lambda start: measure_reach(start.position))
+
+
+def measure_reach(position: LogPosition) -> tuple[int, int]:
+    """Return a value that is greater for a longer history, even if one of two positions has no timeline."""
+    return position.head.number, position.serial
 
 
 def _examine(copy: Copy, copied: LogPosition, heads: Heads) -> Start:
@@ -160,7 +170,7 @@ class Witnesses(Struct, frozen=True):
     """The checkpoint of a backup that the recovered history contains."""
     build_trial: BuildTrial
     undone: LogPosition | None
-    """The position of the gateway's database, if that is the result of a step back which is being undone."""
+    """The position of the gateway's database, if that is the result of a recovery which is being replaced."""
     have_gone_back: bool
     """Whether the ledgers belong to a later timeline, which had discarded a part of this history."""
 

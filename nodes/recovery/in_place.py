@@ -29,10 +29,11 @@ from nodes.core.process_names import GATEWAY
 from nodes.core.registry import RegistryChange
 from nodes.gateway.main import GatewayOptions, main
 from nodes.recovery.copies import set_aside
-from nodes.recovery.manifest import Backup
+from nodes.recovery.manifest import Backup, BackupError
 from nodes.recovery.options import RecoveryOptions
 from nodes.recovery.replay import Heads
-from nodes.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
+from nodes.recovery.result import RecoveryResult
+from nodes.recovery.roll_forward import RecoveryOrder, recover_databases
 from nodes.recovery.survey import State, Step
 from nodes.security.certificate_store import CertificateStore
 from nodes.security.hmac_keys import decode_hmac_key, load_hmac_key
@@ -82,8 +83,10 @@ def recover_gateway(gateway: GatewayOptions, around: Surroundings, options: Reco
         key = load_hmac_key(gateway.commit_log_key)
         heads = Heads(logs, key, unauthenticated=options.is_unauthenticated, replicas=around.replicas)
         tls = CertificateStore(gateway.tls_files, gateway.certificate_store, PeerKind.GATEWAY).load()
+        backups, errors = _find_backups(around, gateway.cluster_id, options)
         order = replace(
-            options.order(heads, _find_backups(around, gateway.cluster_id, options), reports=volume),
+            options.order(heads, backups, reports=volume),
+            backup_traces=[around.backups] if errors else [],
             losses=_check_certificates(tls, gateway.revoked, heads),
             time_zone=gateway.time_zone,
             remote_banks={
@@ -99,13 +102,16 @@ def recover_gateway(gateway: GatewayOptions, around: Surroundings, options: Reco
     return result
 
 
-def _find_backups(around: Surroundings, cluster_id: str, options: RecoveryOptions) -> list[Backup]:
+def _find_backups(
+    around: Surroundings, cluster_id: str, options: RecoveryOptions
+) -> tuple[list[Backup], list[BackupError]]:
     # Unlike the search for backups, `iterdir` reports a directory that is unreadable.
     if not (options.backup or (around.backups.exists() and any(around.backups.iterdir()))):
-        return []
-    backups = options.find_backups(around.backups, decode_hmac_key(around.backup_key.read_bytes()), cluster_id)
+        return [], []
+    key = decode_hmac_key(around.backup_key.read_bytes())
+    backups, errors = options.find_backups([around.backups], key, cluster_id)
     # The schedule does not stop for a gateway that has started on empty volumes.
-    return [backup for backup in backups if backup.manifest.heads[GATEWAY].number]
+    return [backup for backup in backups if backup.manifest.heads[GATEWAY].number], errors
 
 
 def _reject_links(database: Database, *volumes: Path) -> None:
@@ -168,6 +174,6 @@ def _check_certificates(tls: Tls, revoked_file: Path | None, heads: Heads) -> li
     ]
 
 
-def _require_banks(exported: Sequence[str], applied: RegistryChange) -> None:
-    if added := [bank.name for bank in applied.banks or () if bank.name not in exported]:
+def _require_banks(exported: Sequence[str], recovered: RegistryChange, _applied: RegistryChange) -> None:
+    if added := [bank.name for bank in recovered.banks or () if bank.name not in exported]:
         raise CommandError(f"this job was exported without the bank {added[0]}: {_EXPORT_AGAIN}")

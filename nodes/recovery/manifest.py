@@ -225,9 +225,9 @@ def write_manifest(  # noqa: PLR0913 - the fields of a manifest
 
 
 def find_backups(
-    path: Path, key: bytes | None, cluster_id: str = "", *, unauthenticated: bool = False
+    where: Path | Iterable[Path], key: bytes | None, cluster_id: str = "", *, unauthenticated: bool = False
 ) -> tuple[list[Backup], list[BackupError]]:
-    """Open the backup at ``path``, or all backups inside that directory. See `open_backup`.
+    """Open the backup at each path, or all backups inside that directory. See `open_backup`.
 
     Returns the usable backups, the latest in the history first, and an error for each of the others.
     """
@@ -235,9 +235,9 @@ def find_backups(
     def is_backup(directory: Path) -> bool:
         return any(os.path.lexists(directory / name) for name in (MANIFEST, _CHECKPOINT, _PARTIAL_CHECKPOINT))
 
-    paths = sorted(filter(is_backup, path.glob("*")))
-    if not paths and is_backup(path):
-        paths = [path]
+    paths: list[Path] = []
+    for path in [where] if isinstance(where, Path) else where:
+        paths += sorted(filter(is_backup, path.glob("*"))) or filter(is_backup, [path])
     backups, errors = [], []
     for candidate in dict.fromkeys(map(Path.resolve, paths)):  # A link such as `latest` is no further backup.
         try:

@@ -9,9 +9,10 @@ from msgspec import Struct
 from nodes.common.errors import CommandError
 from nodes.common.local_time import resolve_time
 from nodes.common.location import MANIFEST
-from nodes.recovery.manifest import Backup, find_backups
+from nodes.recovery.manifest import Backup, BackupError, Problem, find_backups
 from nodes.recovery.replay import Heads
-from nodes.recovery.roll_forward import RecoveryOrder, RecoveryResult
+from nodes.recovery.result import RecoveryResult
+from nodes.recovery.roll_forward import RecoveryOrder
 
 
 class RecoveryOptions(Struct, frozen=True, kw_only=True):
@@ -29,21 +30,24 @@ class RecoveryOptions(Struct, frozen=True, kw_only=True):
     confirm: Callable[[RecoveryResult], None] = lambda _: None
 
     def find_backups(
-        self, default: Path, key: bytes | None, cluster_id: str, *, is_required: bool = False
-    ) -> list[Backup]:
-        """Return the usable backups, newest first. Raises `CommandError` if a chosen or required one is absent."""
-        path = self.backup or default
-        backups, errors = find_backups(path, key, cluster_id, unauthenticated=self.is_unauthenticated)
+        self, defaults: Sequence[Path], key: bytes | None, cluster_id: str, *, is_required: bool = False
+    ) -> tuple[list[Backup], list[BackupError]]:
+        """Return the usable backups of the cluster, newest first, and an error for each of its other backups.
+
+        Raises `CommandError` if the operator has chosen a directory, or a backup is required, and none is usable.
+        """
+        paths = [self.backup] if self.backup else defaults
+        backups, errors = find_backups(paths, key, cluster_id, unauthenticated=self.is_unauthenticated)
         if not backups and (self.backup or is_required):
             if errors:
                 raise errors[-1]
             raise CommandError(
-                f"there is no backup with a {MANIFEST} in {path}: pass another directory with --backup. To start"
-                " from plain copies of the databases, put them into state/ instead"
+                f"there is no backup with a {MANIFEST} in {paths[0]}: pass another directory with --backup. To"
+                " start from plain copies of the databases, put them into state/ instead"
             )
         for error in errors:  # Nobody should be advised to give up authentication while a usable backup exists.
             self.announce(f"skipping a backup: {error.cause if backups else error}")
-        return backups
+        return backups, [error for error in errors if error.problem is not Problem.OTHER_CLUSTER]
 
     def order(self, heads: Heads, backups: Sequence[Backup], *, reports: Path) -> RecoveryOrder:
         """Return the order for these options, to which the caller adds what it knows about the cluster.
@@ -59,7 +63,6 @@ class RecoveryOptions(Struct, frozen=True, kw_only=True):
             heads=heads,
             reports=reports,
             backups=backups,
-            needs_backup=self.backup is not None,
             to_us=to_us,
             dry_run=self.dry_run,
             announce=self.announce,

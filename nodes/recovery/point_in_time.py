@@ -1,11 +1,8 @@
 """Builds the gateway's database as it was at an earlier time, for `cluster recover --to`.
 
 The result is a backup from before that time, plus the chained records up to that time from the *latest* database.
-Money goes back, but withdrawn access must not return with it:
-
-    - A user whose access was withdrawn later is locked, and loses the credentials that were withdrawn.
-    - Later revocations of mandates, and cancellations of payment requests, are recorded again.
-    - The settings from cluster.yaml, including the retired banks, and the webhook endpoints stay as they are.
+Access then follows the rule in `nodes.core.step_back`, which this module applies to the users and the settings,
+and to what no user's record contains: mandates, authorizations, freezes, display names and webhook endpoints.
 
 The commit log is not changed, so until the gateway starts, a plain recovery brings the later history back.
 
@@ -14,30 +11,28 @@ Source: PostgreSQL manual, Continuous Archiving and Point-in-Time Recovery.
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from datetime import UTC, datetime
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from interbank.v1.webhook_pb2 import Grant
 from nodes.common.local_time import format_with_offset
 from nodes.common.progress import Progress
+from nodes.core.display_names import DisplayName
 from nodes.core.hash_chain import ChainHead, HashChain
 from nodes.core.kinds import CUSTOMER_TRANSFERS, FOLLOWUPS, GATEWAY_ONLY, MANDATE_ENDINGS, STATUS_CHANGES
-from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind
+from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, new_gateway_id
 from nodes.core.process_names import GATEWAY
 from nodes.core.records import RECORDS_PAGE, LogPosition
-from nodes.core.registry import (
-    RegistryChange,
-    User,
-    describe_change,
-    digest_password,
-    lock,
-    stamp,
-)
+from nodes.core.registry import DeclaredUser, RegistryChange, User, digest_password, lock, stamp
 from nodes.core.replay import RecoveryError
+from nodes.core.step_back import Repair, list_repairs, reserve_name, take_settings_back, take_user_back
+from nodes.core.webhooks import Endpoint
 from nodes.gateway.batch import begin_epoch
 from nodes.gateway.services.retirement import find_obligations
+from nodes.gateway.services.webhooks import explain_ended_grant
 from nodes.recovery.access import end_sessions, page_users
 from nodes.recovery.gateway import (
     WENT_BACK_NOTE,
@@ -51,7 +46,7 @@ from nodes.recovery.replay import next_timeline, raise_epoch
 from nodes.recovery.truncation import record_truncation
 from nodes.storage.copy import current_totals
 from nodes.storage.gateway_changes import GatewayChanges
-from nodes.storage.gateway_tables import with_serial
+from nodes.storage.gateway_tables import WEBHOOK_ENDPOINT, with_serial
 from nodes.storage.interface import Database, GatewayStore
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import DISPLAY_NAME, RegistryWrites
@@ -59,24 +54,39 @@ from nodes.storage.registry_tables import DISPLAY_NAME, RegistryWrites
 END_OF_BACKUP = -1
 """The target of a step back to the last record of the newest backup, in place of a time."""
 
-_ENDINGS = (GATEWAY_ONLY & FOLLOWUPS) | MANDATE_ENDINGS
-_USER_TABLES = "password", DISPLAY_NAME, "registered_file", "webhook_endpoint"
+_ENDINGS = (GATEWAY_ONLY & FOLLOWUPS) | MANDATE_ENDINGS | {Kind.VOID}
+"""The kinds that withdraw somebody's right to be paid. An authorization that has expired will expire again."""
+_USER_TABLES = "password", DISPLAY_NAME, "registered_file", WEBHOOK_ENDPOINT
 """The unchained tables that cannot be derived from the hash chain. Each of their rows belongs to a user."""
 
 
 class StepBack(Struct, kw_only=True):
-    """What a step back in time does."""
+    """What a step back in time does, apart from dropping postings."""
 
     ends_at_us: int
     """The Unix time of the last record that is kept."""
     payments: int = 0
     """The number of discarded payments, captures, charges and refunds."""
     endings: int = 0
-    """The number of later revocations, cancellations and expiries that are recorded again."""
-    locked: dict[str, str] = {}
-    """Maps each user who is locked to the later change that had withdrawn their access."""
+    """The number of later revocations, cancellations, voids and freezes that are recorded again."""
+    windows: list[int] = []
+    """The numbers of the settlement windows that were settled later."""
     removed: list[str] = []
-    """The users who were added later, other than through users.json, and no longer exist."""
+    """The users who were added later. Those in ``reserved`` remain without access, and the others are gone."""
+    reserved: list[str] = []
+    locked: dict[str, str] = {}
+    """Maps each user who was enabled at one of the two times, and is now disabled or locked, to the cause."""
+    repairs: dict[Repair, list[str]] = {}
+    """The users or accounts (``user@BANK``) that need each repair, in ascending order."""
+    reopened: dict[str, int] = {}
+    """The opening balance, in minor units, of each account that the next start will ask a bank to open again."""
+    currency: str = ""
+    has_other_settings: bool = False
+    """Whether the settings from cluster.yaml differed between the two times."""
+
+    def note(self, repair: Repair, name: str) -> None:
+        """Add a user or an account to ``repairs``."""
+        self.repairs.setdefault(repair, []).append(name)
 
 
 def format_time(at_us: int) -> str:
@@ -142,13 +152,17 @@ async def step_back(
     """Turn ``store``, which ends at the time ``at_us``, into a new timeline. Raises `RecoveryError`."""
     end, position = await store.chain_head(), await latest.tables.position()
     result = StepBack(ends_at_us=await read_time(store, end))
+    result.windows = [
+        window.number for window in await latest.windows() if window.settled_at_us and window.entry > end.number
+    ]
     await raise_epoch(store, position.epoch)
     await record_gateway(store, order, dict.fromkeys(banks, position.head))
-    frozen = await _repeat_endings(store, latest, end.last_sequence, result)
-    await _lock_users(store, latest, frozen, order.actor, result)
-    await _copy_user_tables(store, latest, at_us)
-    await _keep_settings(store, latest, order.actor)
+    blocked = await _repeat_withdrawals(store, latest, end.last_sequence, result)
+    await _take_users_back(store, latest, blocked, order, result)
+    await _copy_user_tables(store, latest, at_us, result)
+    await _take_settings_back(store, latest, order.actor, result)
     await end_sessions(store, order.actor)
+    result.repairs = {repair: sorted({*result.repairs[repair]}) for repair in Repair if repair in result.repairs}
     await record_truncation(store, latest, order.ordered_at_us, result.ends_at_us)
     note = RegistryWrites(notes={WENT_BACK_NOTE: str((await store.tables.position()).epoch)})
     timeline = next_timeline(order.heads, position, goes_back=True)
@@ -172,9 +186,15 @@ async def is_logged(latest: GatewayStore, logged: ChainHead) -> bool:
     return head.last_sequence <= logged.last_sequence and not any(entry in unlogged for entry in actions)
 
 
-async def _repeat_endings(store: GatewayStore, latest: GatewayStore, after: int, result: StepBack) -> set[str]:
-    """Record the later endings again, and return the users with an account that was frozen or closed later."""
-    last, statuses = (await latest.chain_head()).last_sequence, dict[tuple[str, str], Kind]()
+# -- transactions that withdraw access -------------------------------------------
+
+
+async def _repeat_withdrawals(store: GatewayStore, latest: GatewayStore, after: int, result: StepBack) -> set[str]:
+    """Record the later endings and freezes again.
+
+    Returns the owners of the frozen or closed accounts that did not exist yet, and so cannot be frozen.
+    """
+    last, statuses, opened = (await latest.chain_head()).last_sequence, dict[str, Decision](), set[str]()
     for start in range(after, last, RECORDS_PAGE):
         endings: dict[IdempotencyKey, Decision] = {}
         for decision in await latest.read_decisions(start, min(start + RECORDS_PAGE, last)):
@@ -183,82 +203,102 @@ async def _repeat_endings(store: GatewayStore, latest: GatewayStore, after: int,
                 continue
             result.payments += transaction.kind in CUSTOMER_TRANSFERS
             if transaction.kind in STATUS_CHANGES:
-                statuses[transaction.payer, transaction.payer_bank] = transaction.kind
+                account = f"{transaction.payer}@{transaction.payer_bank}"
+                if account not in statuses and account not in opened and transaction.kind is Kind.UNFREEZE:
+                    result.note(Repair.ACCOUNT_FROZEN, account)
+                statuses[account] = decision
+            elif transaction.kind is Kind.OPEN:
+                opened.add(f"{transaction.payee}@{transaction.payee_bank}")
             elif transaction.kind in _ENDINGS and transaction.reference:
                 endings.setdefault(transaction.reference, decision)
         subjects = {key: ending.transaction.mandate or key for key, ending in endings.items()}
         known, ended = await store.load_decisions(set(subjects.values())), await store.load_followups(endings)
-        if missing := [endings[key] for key in endings if subjects[key] in known and key not in ended]:
-            await _append_endings(store, missing)
-            result.endings += len(missing)
-    return {user for (user, _), kind in statuses.items() if kind is not Kind.UNFREEZE}
+        await _append(
+            store, [endings[key] for key in endings if subjects[key] in known and key not in ended], result
+        )
+    blocked = {
+        account: found for account, found in statuses.items() if found.transaction.kind is not Kind.UNFREEZE
+    }
+    for account in blocked.keys() - opened:
+        is_closed = blocked[account].transaction.kind is Kind.CLOSE
+        result.note(Repair.ACCOUNT_CLOSED if is_closed else Repair.ACCOUNT_FROZEN, account)
+    await _append(store, [found for account, found in blocked.items() if account not in opened], result)
+    return {blocked[account].transaction.payer for account in blocked.keys() & opened}
 
 
-async def _append_endings(store: GatewayStore, endings: Sequence[Decision]) -> None:
-    """Record revocations, cancellations and expiries in a new epoch. No bank takes part in them."""
+async def _append(store: GatewayStore, withdrawals: Collection[Decision], result: StepBack) -> None:
+    """Record decisions again, in a new epoch. The banks learn of them when their ledgers are rebuilt."""
+    if not withdrawals:
+        return
     hash_chain, epoch, decisions = HashChain(await store.chain_head()), await store.begin_epoch(), []
-    for sequence, ending in enumerate(endings, hash_chain.head.last_sequence + 1):
-        transaction = ending.transaction
-        if transaction.kind not in GATEWAY_ONLY:  # This is a termination whose revocation a recovery has lost.
+    in_order = sorted(withdrawals, key=lambda withdrawal: withdrawal.sequence)
+    for sequence, withdrawal in enumerate(in_order, hash_chain.head.last_sequence + 1):
+        transaction = withdrawal.transaction
+        if transaction.kind is Kind.TERMINATION:  # A recovery has lost its revocation.
             transaction = replace(transaction, kind=Kind.REVOCATION, other_initiator=BY_OPERATOR, memo="")
-        decisions.append(replace(ending, sequence=sequence, epoch=epoch, transaction=transaction))
+        elif transaction.kind is Kind.CLOSE:  # Only an empty account can be closed, and its money may be back.
+            payment_id = new_gateway_id(transaction.key, withdrawal.decided_at_us)
+            transaction = replace(transaction, kind=Kind.FREEZE, payment_id=payment_id)
+        decisions.append(replace(withdrawal, sequence=sequence, epoch=epoch, transaction=transaction))
     hash_chain.append(decisions, time.time_ns() // 1000)
     await store.commit(GatewayChanges(decisions, chain=hash_chain.take_changes()))
+    result.endings += len(decisions)
 
 
-async def _lock_users(
-    store: GatewayStore, latest: GatewayStore, frozen: set[str], actor: str, result: StepBack
+# -- users ----------------------------------------------------------------------
+
+
+async def _take_users_back(
+    store: GatewayStore, latest: GatewayStore, blocked: set[str], order: GatewayRecovery, result: StepBack
 ) -> None:
     hash_chain, now_us = HashChain(await store.chain_head()), time.time_ns() // 1000
+    entries = {entry.name: entry for entry in order.declared}
     async for users in page_users(latest):
         earlier, changed = await store.registry.load_users([user.name for user in users]), []
-        for user in users:
-            if then := earlier.get(user.name):
-                if cause := _explain_withdrawal(then, user, is_frozen=user.name in frozen):
-                    changed.append(stamp(then, _withdraw(then, user, now_us), actor, now_us))
-                    result.locked[user.name] = cause
-            elif user.declared:  # The next start would add this user again, with the first password.
-                if user.name in frozen and user.is_enabled:  # The accounts are about to be opened afresh.
-                    changed.append(stamp(user, lock(user, now_us), actor, now_us))
-                    result.locked[user.name] = _explain_withdrawal(user, user, is_frozen=True)
-                else:
-                    changed.append(user)
+        for now in users:
+            if then := earlier.get(now.name):
+                kept = take_user_back(then, now, now_us)
             else:
-                result.removed.append(user.name)
+                result.removed.append(now.name)
+                if not (now.name in entries or (now.declared and not order.has_current_users_file)):
+                    continue
+                result.reserved.append(now.name)
+                kept = reserve_name(now, now_us)
+            if now.name in blocked and kept.is_enabled:
+                kept = lock(kept, now_us)
+            if kept != then:
+                changed.append(kept := stamp(then or kept, kept, order.actor, now_us))
+            _note_user(then, now, kept, entries.get(now.name), result)
         if changed:
-            change = RegistryChange(0, actor, "access was withdrawn in a discarded history", now_us)
+            change = RegistryChange(0, order.actor, "went back in time", now_us)
             await store_registry_change(store, hash_chain, change, changed)
 
 
-def _explain_withdrawal(then: User, now: User, *, is_frozen: bool) -> str:
-    keys = {key for key in then.api_keys if not key.revoked_at_us}
-    is_withdrawn = (
-        then.credential_digest != now.credential_digest
-        or (then.is_enabled and not now.is_enabled)
-        or not (keys <= set(now.api_keys) and set(then.passkeys) <= set(now.passkeys))
-        or (then.merchant and not (now.merchant and set(then.merchant.origins) <= set(now.merchant.origins)))
-    )
-    causes = [describe_change(then, now) or "credentials changed"] if is_withdrawn else []
-    return ", ".join([*causes, *(["account frozen or closed"] if is_frozen else [])])
+def _note_user(then: User | None, now: User, kept: User, entry: DeclaredUser | None, result: StepBack) -> None:
+    if not (kept.is_enabled or kept.is_unenrolled) and (now.is_enabled or (then and then.is_enabled)):
+        result.locked[now.name] = _explain_lock(then or now, now)
+    for repair in list_repairs(then, now, kept, time.time_ns() // 1000) if then else ():
+        result.note(repair, now.name)
+    for account in now.accounts:
+        if kept.account_at(account.bank):
+            continue
+        if entry and account.bank in entry.accounts and kept.declared and not kept.is_removed:
+            result.reopened[f"{now.name}@{account.bank}"] = entry.accounts[account.bank]
+        elif then:
+            result.note(Repair.ACCOUNT_REMOVED, f"{now.name}@{account.bank}")
 
 
-def _withdraw(then: User, now: User, now_us: int) -> User:
-    """Lock a user, and keep only the credentials in both records, because a thief may have held any other."""
-    return replace(
-        lock(then, now_us) if then.is_enabled_or_locked else then,
-        password_digest=then.password_digest if then.password_digest == now.password_digest else "",
-        credential_digest=then.credential_digest if then.credential_digest == now.credential_digest else "",
-        api_keys=tuple(key for key in then.api_keys if key in now.api_keys),
-        passkeys=tuple(passkey for passkey in then.passkeys if passkey in now.passkeys),
-        secured_at_us=now.secured_at_us,
-        # Only the bank that has enrolled a user decides who logs in under that name.
-        identity=now.identity if then.enrolled_by or then.identity == now.identity else None,
-        is_unenrolled=now.is_unenrolled,
-        declared=now.declared,  # A user who was removed from users.json stays removed.
-    )
+def _explain_lock(then: User, now: User) -> str:
+    if not then.is_enabled:
+        return "enabled only later"
+    if not now.is_enabled:
+        return "removed from users.json later" if now.is_removed else "disabled later"
+    return "role changed later" if then.role != now.role else "a later account was frozen or closed"
 
 
-async def _copy_user_tables(store: GatewayStore, latest: GatewayStore, at_us: int) -> None:
+async def _copy_user_tables(store: GatewayStore, latest: GatewayStore, at_us: int, result: StepBack) -> None:
+    # These tables keep no earlier versions, so a row that has changed since ``at_us`` is lost in both versions.
+    saved = {endpoint.id: endpoint for endpoint in await store.tables.endpoints.read_rows()}
     async for change in latest.tables.snapshot(_USER_TABLES):
         users = await store.registry.load_users({row.user for row in change.rows})
         rows = [row for row in change.rows if row.user in users or not row.user]  # such as the end of an import
@@ -268,20 +308,57 @@ async def _copy_user_tables(store: GatewayStore, latest: GatewayStore, at_us: in
                 for row in rows
                 if digest_password(row.password.password_hash) == users[row.user].password_digest
             ]
-        elif change.table == "registered_file":
+        elif change.table == DISPLAY_NAME:
+            rows = list(_erase_later_names(rows, at_us, result))
+        elif change.table == WEBHOOK_ENDPOINT:
+            rows = [
+                _take_endpoint_back(row, saved.get(row.id), users.get(row.user), at_us, result) for row in rows
+            ]
+        else:
             rows = [row for row in rows if row.registered_at_us <= at_us]
         await store.commit(GatewayChanges(rows=[replace(change, rows=rows)]))
 
 
-async def _keep_settings(store: GatewayStore, latest: GatewayStore, actor: str) -> None:
+def _erase_later_names(rows: Iterable[DisplayName], at_us: int, result: StepBack) -> Iterable[DisplayName]:
+    for row in rows:
+        if not row.text or row.set_at_us <= at_us:
+            yield row
+        elif row.user not in result.reserved:  # Without any row, a user gets the name in users.json again.
+            result.note(Repair.DISPLAY_NAME, row.user)
+            yield replace(row, text="", set_at_us=row.set_at_us + 1)
+
+
+def _take_endpoint_back(
+    now: Endpoint, saved: Endpoint | None, user: User | None, at_us: int, result: StepBack
+) -> Endpoint:
+    """Delete an endpoint that was set up later. ``saved`` is the backup's version."""
+    if not (now.url and user):
+        return now
+    grant = Grant.FromString(now.grant)
+    # Before release 3.0.1, a grant had no time, so only the backup can show that an endpoint has not changed.
+    is_undated = not grant.granted_at_us and saved and (saved.url, saved.secret) != (now.url, now.secret)
+    if is_undated or max(grant.granted_at_us, now.created_at * 1e6) > at_us:
+        result.note(Repair.WEBHOOK_DELETED, now.user)
+        return Endpoint(now.id, now.user, provisional=now.provisional)
+    if not now.disabled_reason and explain_ended_grant(user if user.is_enabled else None, grant):
+        result.note(Repair.WEBHOOK_SUSPENDED, now.user)  # The gateway suspends it before the next delivery.
+    return now
+
+
+# -- settings -------------------------------------------------------------------
+
+
+async def _take_settings_back(store: GatewayStore, latest: GatewayStore, actor: str, result: StepBack) -> None:
     then, now = await store.registry.newest_banks(), await latest.registry.newest_banks()
-    if now is None or now == then:
+    result.currency = now.currency if now else ""
+    if then is None or now is None or now == then:
         return
-    state = await begin_epoch(store, timeout_ms=0)
-    for bank in set(now.retired).difference(then.retired if then else ()):
+    result.has_other_settings, state = True, await begin_epoch(store, timeout_ms=0)
+    for bank in set(now.retired).difference(then.retired):
         if await find_obligations(lambda function: asyncio.ensure_future(function(state)), bank):
             raise RecoveryError(
                 f"nothing was changed, because {bank} has since been retired, but had unsettled debts or open"
                 " authorizations at that time: choose a time after its last settlement"
             )
-    await store_registry_change(store, state.chain, replace(now, actor=actor, reason="recovered"))
+    settings = replace(take_settings_back(then, now), actor=actor, reason="went back in time", at_us=now.at_us)
+    await store_registry_change(store, state.chain, settings)

@@ -2,19 +2,21 @@
 
 The gateway's database is replaced first, and already contains a checkpoint of each new ledger. If the program is
 killed before it has replaced a ledger, that ledger therefore fails the handshake, and the next recovery finds it
-stale. No other state is needed to repeat a recovery.
+stale. Until the gateway starts, its database also remembers the recovery (`nodes.recovery.result`), so that a
+repeated command can print the same report, or replace the recovery if better files have turned up.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, suppress
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from interbank import ClientError, FailedPrecondition
+from interbank.money import format_money
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import summarize_findings
@@ -24,9 +26,10 @@ from nodes.bank_history.dropped import DroppedPosting, dropped_path, postings_of
 from nodes.bank_history.reader import BankHistory
 from nodes.core.hash_chain import ChainHead, ChainPage
 from nodes.core.ledger import LedgerChanges
+from nodes.core.models import IdempotencyKey
 from nodes.core.process_names import GATEWAY
 from nodes.core.records import RECORDS_LOST, LogPosition
-from nodes.core.registry import DeclaredUser, RegistryChange
+from nodes.core.registry import RegistryChange
 from nodes.core.replay import RecoveryError
 from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.gateway.banks.readmission import order_rebuild, record_ledger
@@ -45,17 +48,19 @@ from nodes.recovery.copies import (
 )
 from nodes.recovery.gateway import (
     GatewayRecovery,
-    GatewayRecoveryResult,
+    Start,
     Witnesses,
     choose_start,
     complete_history,
+    measure_reach,
     replay_history,
 )
 from nodes.recovery.manifest import Backup, BackupError
 from nodes.recovery.old_endpoints import recover_old_endpoints
-from nodes.recovery.point_in_time import END_OF_BACKUP, StepBack
+from nodes.recovery.point_in_time import END_OF_BACKUP
 from nodes.recovery.replay import Heads
 from nodes.recovery.rescue import Rescue
+from nodes.recovery.result import RecoveryResult, Unstarted, find_unstarted, remember
 from nodes.recovery.survey import (
     ForeignLedger,
     Ledger,
@@ -72,53 +77,16 @@ from nodes.recovery.survey import (
     survey_gateway,
 )
 from nodes.storage import SqliteDatabase
-from nodes.storage.commit_log import find_timeline
+from nodes.storage.commit_log import Fault, find_timeline
 from nodes.storage.errors import CorruptDatabase, NotInChain
-from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import Database, GatewayStore
-from nodes.storage.registry_tables import RegistryWrites
 
 _CHECKS_OF_ONE_NODE = "file", "chain", "double entry"
 """The checks of an audit that compare a database only with itself, and so prove which database was altered."""
-_DROPPED_NOTE = "list of the postings that going back has dropped"
 _ADVICE = (
     "Nothing was changed. If you know which database is wrong, move it away and repeat this command, which then"
     " rebuilds it from the other records"
 )
-
-
-class RecoveryResult(Struct, kw_only=True):
-    """The plan of a recovery, and afterwards what it has done. `cluster recover -o json` prints these fields."""
-
-    databases: dict[str, Step]
-    backup: str | None = None
-    """The directory of the newest backup that is part of the recovered history."""
-    gateway: GatewayRecoveryResult | None = None
-    step_back: StepBack | None = None
-    banks: dict[str, RolledLedger] = {}
-    remote_rebuilds: list[str] = []
-    """The banks that must rebuild their ledgers on their own hosts."""
-    losses: list[str] = []
-    """Sentences that say why better files may exist. The operator must accept them explicitly."""
-    dropped_postings: int = 0
-    dropped_file: str | None = None
-    decisions: int = 0
-    is_full_audit: bool = False
-    operators: list[str] = []
-    """The enabled operators, if files that are not authenticated were allowed."""
-    notes: list[str] = []
-    duration_s: float = 0.0
-
-    @property
-    def recovered(self) -> list[str]:
-        """The names of the databases that were replaced, or that would be replaced after a dry run."""
-        return [name for name, step in self.databases.items() if step.source]
-
-    @property
-    def ends_at_us(self) -> int | None:
-        """The Unix time up to which the new history is complete, or None if the gateway's history is unchanged."""
-        history = self.step_back or self.gateway
-        return history.ends_at_us if history else None
 
 
 class RecoveryOrder(GatewayRecovery, frozen=True, kw_only=True):
@@ -128,8 +96,8 @@ class RecoveryOrder(GatewayRecovery, frozen=True, kw_only=True):
     """The directory for the list of dropped postings."""
     backups: Sequence[Backup] = ()
     """The backups to try, newest first."""
-    needs_backup: bool = False
-    """Whether it is an error if none of ``backups`` is usable."""
+    backup_traces: Sequence[Path] = ()
+    """The files and directories that show that the cluster has written a backup."""
     to_us: int | None = None
     """The Unix time to go back to, or `END_OF_BACKUP`."""
     remote_banks: Mapping[str, Callable[[], AbstractContextManager[NodeClient]]] = {}
@@ -138,8 +106,8 @@ class RecoveryOrder(GatewayRecovery, frozen=True, kw_only=True):
     """The new database of each node that is moving to another store."""
     own_ledgers: Mapping[str, bool] = {}
     """Whether each bank has its own ledger. For the other banks, this is inferred from the records."""
-    declared: Sequence[DeclaredUser] = ()
-    """The users that are declared in users.json."""
+    ceilings: Mapping[str, int] = {}
+    """The ceiling of each bank that has one, in minor units."""
     is_configuration_restored: bool = False
     """Whether the configuration files come from a backup, which the operator must confirm."""
     losses: Sequence[str] = ()
@@ -149,8 +117,11 @@ class RecoveryOrder(GatewayRecovery, frozen=True, kw_only=True):
     """Whether the databases are temporary, so that the commit logs must not learn of the recovery."""
     announce: Callable[[str], None] = lambda _: None
     """Receives each line of the plan before the work that the line describes."""
-    check_settings: Callable[[RegistryChange], None] = lambda _: None
-    """Receives the recovered settings of cluster.yaml before anything is replaced, and may raise an error."""
+    check_settings: Callable[[RegistryChange, RegistryChange], None] = lambda *_: None
+    """Receives the recovered settings of cluster.yaml and the last applied ones, and may raise an error.
+
+    The two differ only after going back in time.
+    """
     confirm: Callable[[RecoveryResult], None] = lambda _: None
     """Receives the audited result before anything is replaced, and raises an error to stop the recovery."""
 
@@ -171,11 +142,12 @@ async def recover_databases(
     lost = {node: step for node, database in databases.items() if (step := await find_loss(node, database))}
     lost |= known_losses
     backups = list(order.backups)
+    unstarted = None if GATEWAY in lost else await find_unstarted(databases[GATEWAY])
     if undone := await _find_step_back({node: databases[node] for node in databases.keys() - lost}, order.heads):
         lost = dict.fromkeys(databases, Step(State.STALE, "it was taken back in time, which is being undone"))
     while True:  # Each failed attempt rules out one copy.
         with ExitStack() as staging:
-            attempt = _Attempt(databases, lost, replace(order, backups=backups), undone, staging)
+            attempt = _Attempt(databases, lost, replace(order, backups=backups), staging, (undone, unstarted))
             try:
                 return await attempt.run()
             except AlteredDatabase as error:
@@ -188,7 +160,12 @@ async def recover_databases(
                 lost[error.node] = Step(State.DAMAGED, "it belongs to another history")
             except (BackupError, UnusableBackup) as error:
                 backups = [backup for backup in backups if backup is not attempt.backup]
-                if order.needs_backup and not backups:
+                # A plain recovery may do without a backup, but a step back and a rehearsal are pointless then.
+                if (
+                    isinstance(error, BackupError)
+                    and not backups
+                    and (order.is_rehearsal or order.to_us is not None)
+                ):
                     raise
                 order.announce(f"skipping a backup: {error}")
 
@@ -209,14 +186,15 @@ class _Attempt:
         databases: Mapping[str, Database],
         lost: Mapping[str, Step],
         order: RecoveryOrder,
-        undone: LogPosition | None,
         staging: ExitStack,
+        earlier: tuple[LogPosition | None, Unstarted | None],
     ) -> None:
         self._databases = databases
         self._targets = {**databases, **order.moves}
         self._lost = lost
         self._order = order
-        self._undone = undone
+        self._undone, self._unstarted = earlier
+        self._reach = LogPosition()
         self._staging = staging
         self.backup = next(iter(order.backups), None)
         self._banks = sorted({*databases, *order.remote_banks} - {GATEWAY})
@@ -229,35 +207,57 @@ class _Attempt:
 
     async def run(self) -> RecoveryResult:
         order, result = self._order, self._result
+        await self._replace_unstarted()
         await self._survey()
         if self._steps[GATEWAY].state is not State.CURRENT:
             await self._roll_gateway()
         elif order.to_us is None:
             await self._keep(GATEWAY)
+        async with await self._newest(GATEWAY).open_gateway() as gateway:
+            applied = await gateway.registry.newest_banks()
         if order.to_us is not None:
             await self._go_back(order.to_us)
         async with await self._newest(GATEWAY).open_gateway() as gateway:
-            if settings := await gateway.registry.newest_banks():
-                order.check_settings(settings)
+            if applied and (settings := await gateway.registry.newest_banks()):
+                order.check_settings(settings, applied)
                 await self._require_members(gateway, settings)
-            if order.heads.admits_unauthenticated:
+            if order.heads.admits_unauthenticated or result.losses:
                 result.operators = await list_operators(gateway, order.declared)
             for bank, copies in (await self._plan_banks(gateway)).items():
                 await self._roll_bank(gateway, bank, copies)
         self._audit()
         result.backup = str(self.backup.path) if self.backup else None
-        result.dropped_postings = sum(1 for read in self._dropped for _ in read())
+        if result.step_back:
+            self._require_room()
         if self._staged or result.remote_rebuilds or result.losses or order.is_configuration_restored:
-            order.confirm(result)
+            order.confirm(self._report())
             if not order.dry_run:
                 await self._record()
                 self._swap([GATEWAY])
                 if not order.is_rehearsal:
                     await self._append_to_logs()
                 self._swap(self._banks)
-        return result
+        return self._report()
+
+    def _report(self) -> RecoveryResult:
+        is_resumed = self._unstarted and not (self._result.gateway or self._result.step_back)
+        return self._unstarted.merge(self._result) if self._unstarted and is_resumed else self._result
 
     # -- the survey -------------------------------------------------------------
+
+    async def _replace_unstarted(self) -> None:
+        """Give up a recovery that no log has recorded yet, if the backup and the log now reach further."""
+        earlier, heads = self._unstarted, self._order.heads
+        if not (earlier and earlier.result.gateway) or heads.timeline >= earlier.position.timeline:
+            return
+        start = await choose_start(None, self.backup, heads)
+        if measure_reach(start.position) > measure_reach(earlier.reach):
+            # Unless the log is complete, only a rebuilt ledger may still contain a payment that was rescued.
+            rebuilt = earlier.result.banks if heads.are_in_place and not start.find_loss(heads) else {}
+            stale = Step(State.STALE, "its recovery is replaced by one that reaches further")
+            self._lost = {**dict.fromkeys((GATEWAY, *rebuilt), stale), **self._lost}
+            self._steps |= self._lost
+            self._undone = earlier.position
 
     async def _survey(self) -> None:
         for bank in self._banks:
@@ -298,6 +298,7 @@ class _Attempt:
                 f"there is nothing to recover from. {start.find_loss(order.heads)} Pass a backup with --backup"
             )
         self._plan(GATEWAY, start.copy)
+        self._reach = start.position
         for log in start.logs:
             order.announce(log.describe())
         staged = self._staged[GATEWAY] = self._stage(GATEWAY) if order.to_us is None else self._temporary()
@@ -307,6 +308,8 @@ class _Attempt:
                 await replay_history(store, start, own, order)
                 if backup and not await store.tables.has_entry(backup.manifest.heads[GATEWAY]):
                     raise abandoned(backup)
+                if not (backup or await store.registry.newest_banks()):
+                    self._require_no_backup(start)
                 ledgers, rescue = await self._choose_witnesses(store, start.position), Rescue(store, self._staging)
                 gone_back = await have_gone_back(store, order.heads, start.position, ledgers)
                 witnesses = Witnesses(
@@ -315,8 +318,20 @@ class _Attempt:
                 result = self._result.gateway = await complete_history(store, start, witnesses, rescue, order)
                 await recover_old_endpoints(store, backup)
         self._dropped.append(rescue.dropped_postings)
+        self._result.dropped.add(rescue.dropped_postings(), are_grouped=False)
         self._give_up({bank: Step(State.AHEAD, "it has posted dropped transactions") for bank in result.dropped})
         self._result.losses += result.losses
+
+    def _require_no_backup(self, start: Start) -> None:
+        """Refuse a history without users while a backup may contain them. Only a backup lets a log be pruned."""
+        pruned = [log.folder for log in start.logs if log.fault is Fault.GAP and not log.continues]
+        if traces := [*self._order.backup_traces, *pruned]:
+            raise RecoveryError(
+                "nothing was changed, because no user would survive this recovery, although the cluster has"
+                " written backups: mount their disk, or pass their directory with --backup. Only if all backups"
+                " are lost for good, move these traces of them away, and repeat this command:"
+                f" {', '.join(map(str, traces))}"
+            )
 
     async def _choose_witnesses(self, store: GatewayStore, position: LogPosition) -> dict[str, Ledger]:
         self._give_up(await find_superseded(store, self._ledgers))
@@ -359,8 +374,22 @@ class _Attempt:
                     await point_in_time.copy_until(store, latest, end, order)
                 at_us = backup.manifest.created_at_us if to_us == END_OF_BACKUP else to_us
                 self._result.step_back = await point_in_time.step_back(store, latest, self._banks, at_us, order)
+                repeated = await store.read_decisions(end.last_sequence, (await store.chain_head()).last_sequence)
         self._result.gateway = None
-        self._dropped.append(lambda: _read_postings(source, end))
+        self._dropped.append(partial(_read_postings, source, end, {found.transaction.key for found in repeated}))
+        self._result.dropped.add(self._dropped[-1](), are_grouped=True)
+
+    def _require_room(self) -> None:
+        # A ceiling that was lowered later stays lowered, although the money that was paid out since comes back.
+        for bank, rolled in self._result.banks.items():
+            if rolled.owed_minor > (ceiling_minor := self._order.ceilings.get(bank, rolled.owed_minor)):
+                owed, ceiling = (
+                    format_money(minor, rolled.currency) for minor in (rolled.owed_minor, ceiling_minor)
+                )
+                raise RecoveryError(
+                    f"nothing was changed, because {bank} owed its customers {owed} at that time, which exceeds"
+                    f" its ceiling of {ceiling}: choose another time, or raise the ceiling in cluster.yaml"
+                )
 
     # -- the banks --------------------------------------------------------------
 
@@ -473,23 +502,22 @@ class _Attempt:
     async def _record(self) -> None:
         order, result = self._order, self._result
         path = dropped_path(order.reports)
-        if self._undone:  # Staff must not compensate anybody for a payment that has returned.
-            async with await self._databases[GATEWAY].open_gateway() as undone:
-                name = await undone.registry.note(_DROPPED_NOTE)
+        # Staff must not compensate anybody for a payment that has returned.
+        if self._undone and (earlier := self._unstarted) and (earlier.result.step_back or not result.losses):
             for file in order.reports.glob("dropped-*.csv"):
-                if file.name == name:
+                if file.name == Path(earlier.result.dropped_file or "").name:
                     file.unlink()
         if write_dropped(path, chain.from_iterable(read() for read in self._dropped)):
             result.dropped_file = str(path)
-            order.announce(f"wrote {path}")  # If the command is killed below, its repetition knows nothing of it.
+            order.announce(f"wrote {path}")
         async with await self._newest(GATEWAY).open_gateway() as gateway:
             for bank, rolled in result.banks.items():
                 await record_ledger(gateway, bank, rolled.head, order.actor, order.reason)
             for bank in result.remote_rebuilds:
                 await order_rebuild(gateway, bank, order.actor, order.reason)
-            if result.step_back:
-                await gateway.commit(GatewayChanges(registry=RegistryWrites(notes={_DROPPED_NOTE: path.name})))
-            elif result.gateway and result.gateway.committed:
+            if result.gateway or result.step_back:
+                await remember(gateway, result, self._reach)
+            if (history := self._report().gateway) and history.committed:
                 # No log has the rescued payments yet, so the new ledgers must be able to rescue them again.
                 proof = (await HeadProofs.load(order.heads.key, gateway)).issue(await gateway.chain_head())
                 for bank in result.banks:
@@ -558,10 +586,11 @@ class _Attempt:
         self._order.announce(self._steps[node].describe(node))
 
 
-def _read_postings(gateway: Database, after: ChainHead) -> Iterator[DroppedPosting]:
+def _read_postings(gateway: Database, after: ChainHead, kept: set[IdempotencyKey]) -> Iterator[DroppedPosting]:
     with gateway.read_gateway(after) as records:
         for decision in chain.from_iterable(records.decisions()):
-            yield from postings_of_decision(decision)
+            if decision.transaction.key not in kept:
+                yield from postings_of_decision(decision)
 
 
 async def _has_joined(gateway: GatewayStore, bank: str) -> bool:

@@ -159,7 +159,7 @@ def abandoned(backup: Backup) -> UnusableBackup:
     """Return the error for a backup that the gateway's history does not continue."""
     return UnusableBackup(
         f"the cluster's history does not continue the backup {backup.path}, which belongs to another cluster or to"
-        " a timeline that a recovery has abandoned; to use that backup, recover it in an empty directory"
+        " a timeline that a recovery has abandoned"
     )
 
 

@@ -69,7 +69,7 @@ def _newest_copy(
             try:
                 saved = stack.enter_context(extracted(backup, name))
             except BackupError as error:
-                if order.is_rehearsal or (order.needs_backup and backup is backups[-1]):
+                if order.is_rehearsal:
                     raise
                 order.announce(f"skipping a backup: {error}")
             else:

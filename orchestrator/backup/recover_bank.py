@@ -24,6 +24,7 @@ from nodes.recovery.options import RecoveryOptions
 from nodes.storage import database_at
 from nodes.storage.errors import CorruptDatabase
 from orchestrator.admin.client import AdminClient, connect_gateway, query_banks
+from orchestrator.admin.disks import list_backup_directories
 from orchestrator.backup.keys import find_keys
 from orchestrator.backup.moving import find_former_files, mark_database, retire_file
 from orchestrator.config.field_types import SUPERVISED
@@ -141,8 +142,10 @@ def _require_server(config: ClusterConfig, bank: str) -> None:
 def _copy_from_backup(config: ClusterConfig, bank: str, options: RecoveryOptions) -> Iterator[Path | None]:
     """Yield a verified copy of the bank's database from the newest authenticated backup, if there is one."""
     folder = config.folder
-    path, keys = options.backup or folder.root / "backups", find_keys(folder, options.keys)
-    backups, errors = find_backups(path, keys.backup, keys.cluster_id)
+    path, keys = options.backup, find_keys(folder, options.keys)
+    backups, errors = find_backups(
+        path or [folder.backups, *list_backup_directories(folder)], keys.backup, keys.cluster_id
+    )
     copy = folder.state / f"{bank}.from-backup" / f"{bank}.db"
     shutil.rmtree(copy.parent, ignore_errors=True)  # A command that was killed leaves it.
     copy.parent.mkdir(mode=0o700)

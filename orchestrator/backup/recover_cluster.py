@@ -13,6 +13,7 @@ from zoneinfo import ZoneInfo
 from msgspec.structs import replace
 
 from interbank.deadlines import scale_deadlines
+from interbank.money import parse_amount
 from nodes.common.errors import CommandError, ConfigError
 from nodes.common.local_time import set_zone
 from nodes.common.location import MANIFEST, Location
@@ -24,10 +25,12 @@ from nodes.core.replay import RecoveryError
 from nodes.recovery.manifest import OUTBOX, Backup
 from nodes.recovery.options import RecoveryOptions
 from nodes.recovery.replay import Heads
-from nodes.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
+from nodes.recovery.result import RecoveryResult
+from nodes.recovery.roll_forward import RecoveryOrder, recover_databases
 from nodes.storage import STORE_FAILURES, database_at
 from nodes.storage.commit_log import LogDamaged
 from orchestrator.admin.client import connect_bank
+from orchestrator.admin.disks import list_backup_directories
 from orchestrator.backup.configuration import Filled, fill_directory
 from orchestrator.backup.keys import Keys, find_keys, find_lost_revocations
 from orchestrator.backup.moving import find_former_files, retire_file
@@ -115,9 +118,14 @@ def _prepare(
 ) -> tuple[Filled, RecoveryOrder]:
     """Find the keys, backups and logs. Write any missing configuration to ``folder``, or else to ``into``."""
     keys = find_keys(folder, options.keys)
-    backups = options.find_backups(
-        folder.root / "backups", keys.backup, folder.read_cluster_id(), is_required=not folder.config.exists()
+    written = list_backup_directories(folder)
+    backups, errors = options.find_backups(
+        [folder.backups, *written], keys.backup, folder.read_cluster_id(), is_required=not folder.config.exists()
     )
+    for directory in () if options.backup else written:
+        if not any(directory.glob(f"*/{MANIFEST}")):
+            options.announce(f"{directory} no longer contains a backup: if it should, mount its disk")
+    records = [path for path in (folder.backup_directories, folder.backup_place) if path.exists()]
     filled = _fill(folder, backups, keys, options, into)
     if into is None:
         for note in filled.notes:  # If the command stops below, its repetition does not produce them again.
@@ -127,10 +135,17 @@ def _prepare(
     set_zone(ZoneInfo(config.time_zone))
     own_ledgers = {name: True for name, bank in config.banks.items() if bank.ledger}
     heads = Heads(config.commit_logs(folder), keys.commit_log, unauthenticated=options.is_unauthenticated)
+    ceilings = {name: bank.ceiling for name, bank in config.banks.items()}
+    declared = _read_declared(config)
     return filled, replace(
         options.order(heads, backups, reports=folder.logs),
+        backup_traces=records or ([folder.backups] if errors else []),
         losses=find_lost_revocations(config.folder, keys, heads),
-        declared=_read_declared(config),
+        declared=declared or (),
+        has_current_users_file=declared is not None and not filled.is_from_backup,
+        ceilings={
+            name: parse_amount(text, config.currency) for name, text in ceilings.items() if text is not None
+        },
         is_configuration_restored=filled.is_from_backup,
         time_zone=ZoneInfo(config.time_zone),
         own_ledgers=own_ledgers,
@@ -149,18 +164,20 @@ def _fill(
     return fill_directory(folder, newest, keys, unauthenticated=unauthenticated, into=into)
 
 
-def _read_declared(config: ClusterConfig) -> tuple[DeclaredUser, ...]:
-    """Return the users of users.json. A file that is missing or invalid cannot be applied, so it declares none."""
+def _read_declared(config: ClusterConfig) -> tuple[DeclaredUser, ...] | None:
+    """Return the users of users.json, or None if the file is missing or invalid."""
     with suppress(ConfigError):
         return read_users(config)
-    return ()
+    return None
 
 
 def _edited_at_us(path: Path) -> int:
     return path.stat().st_mtime_ns // 1000
 
 
-def _require_current_settings(config: ClusterConfig, applied: RegistryChange, *, is_from_backup: bool) -> None:
+def _require_current_settings(
+    config: ClusterConfig, recovered: RegistryChange, applied: RegistryChange, *, is_from_backup: bool
+) -> None:
     """Reject an old cluster.yaml that would drop a bank or the second approver, or readmit a bank or provider."""
     if names := ", ".join(bank.name for bank in applied.banks or () if bank.name in config.retired_banks):
         raise CommandError(
@@ -177,9 +194,9 @@ def _require_current_settings(config: ClusterConfig, applied: RegistryChange, *,
     providers = {STAFF: config.staff_oidc, **{name: bank.oidc for name, bank in config.banks.items()}}
     listed = {f"the bank {name}" for name in config.banks}
     listed |= {f"the login provider {oidc.issuer} of {name}" for name, oidc in providers.items() if oidc}
-    admitted = {f"the bank {bank.name}" for bank in applied.banks or ()}
-    admitted |= {f"the login provider {provider.issuer} of {provider.name}" for provider in applied.providers}
-    edits = [f"{'add' if item in admitted else 'remove'} {item}" for item in sorted(listed ^ admitted)]
+    # What was admitted only in a discarded history may be a thief's, so nobody is told to add it.
+    edits = [f"add {item}" for item in sorted(_list_admitted(recovered) - listed)]
+    edits += [f"remove {item}" for item in sorted(listed - _list_admitted(applied))]
     if applied.second_approver and config.second_approver is False:
         edits.append("set `second_approver: true`")
     if edits:
@@ -189,13 +206,26 @@ def _require_current_settings(config: ClusterConfig, applied: RegistryChange, *,
         )
 
 
+def _list_admitted(settings: RegistryChange) -> set[str]:
+    banks = {f"the bank {bank.name}" for bank in settings.banks or ()}
+    return banks | {f"the login provider {provider.issuer} of {provider.name}" for provider in settings.providers}
+
+
 def _recover(locations: Mapping[str, Location], outbox: Path, order: RecoveryOrder) -> RecoveryResult:
     started_s, databases = time.monotonic(), {node: database_at(place) for node, place in locations.items()}
-    try:
-        result = asyncio.run(recover_databases(databases, order))
+
+    def add_outbox(result: RecoveryResult, order: RecoveryOrder) -> None:
         # The backups before the chosen one are damaged, or belong to another history.
         backups = list(dropwhile(lambda backup: str(backup.path) != result.backup, order.backups))
         result.databases[OUTBOX] = recover_outbox(outbox, backups, order)
+
+    def confirm(plan: RecoveryResult) -> None:
+        add_outbox(plan, replace(order, dry_run=True))
+        order.confirm(plan)
+
+    try:
+        result = asyncio.run(recover_databases(databases, replace(order, confirm=confirm)))
+        add_outbox(result, replace(order, announce=lambda _: None) if OUTBOX in result.databases else order)
         if not order.dry_run and GATEWAY in result.recovered:
             asyncio.run(forget_dropped(outbox, order.moves.get(GATEWAY) or databases[GATEWAY]))
     except (RecoveryError, LogDamaged, *STORE_FAILURES) as error:

@@ -4,13 +4,71 @@ import time
 from collections.abc import Collection, Iterator
 from itertools import islice
 
+from interbank.money import format_money
+from nodes.bank_history.dropped import DroppedSummary
+from nodes.core.step_back import Repair
+from nodes.recovery.gateway import GatewayRecoveryResult
 from nodes.recovery.manifest import OUTBOX
-from nodes.recovery.point_in_time import format_time
-from nodes.recovery.roll_forward import RecoveryResult
+from nodes.recovery.point_in_time import StepBack, format_time
+from nodes.recovery.result import RecoveryResult
 from nodes.recovery.survey import State
 from orchestrator.output.formats import pluralize
 
 _NAMES_SHOWN = 20
+_REPAIRS = {
+    Repair.LOGIN: (
+        "These users can no longer log in, because their password or passkey was set or replaced later",
+        "Run `cluster user invite NAME`, or `cluster user import FILE --renew` for the members in a file",
+    ),
+    Repair.PASSKEY: ("These users lose a later passkey", "They can log in with an older one, and add it again"),
+    Repair.API_KEY: ("These users lose an API key", "They must create a new one, with `key create` in the shell"),
+    Repair.TILL: ("These stalls lose a till", "They must pair it again in the console"),
+    Repair.ROLE: (
+        "These users keep the lesser of two roles",
+        "To change it, run `cluster user set NAME --role ROLE`",
+    ),
+    Repair.LIMITS: (
+        "These users keep the lower of two limits",
+        "To raise one, run `cluster user set NAME --per-payment AMOUNT --per-day AMOUNT`",
+    ),
+    Repair.MERCHANT: (
+        "These users keep only the merchant name and origins that they had at both times, if any",
+        "To set them, run `cluster user set NAME --merchant TEXT --origin URL`",
+    ),
+    Repair.ENROLMENT: (
+        "These customers were removed, reinstated or relinked by their bank, and are now removed",
+        "Their bank can run `cluster customer relink` if the subject has changed, and `cluster customer enrol`",
+    ),
+    Repair.IBAN: (
+        "These users keep only the IBANs that they had at both times",
+        "Run `cluster apply` to set them",
+    ),
+    Repair.DISPLAY_NAME: (
+        "These users lose a display name that was set later",
+        "Run `cluster user set NAME --display-name TEXT`",
+    ),
+    Repair.WEBHOOK_DELETED: (
+        "These users lose a webhook endpoint that was created or changed later, and are not notified",
+        "Tell them when the history ends, and to create it again with `POST /v1/webhook_endpoints`",
+    ),
+    Repair.WEBHOOK_SUSPENDED: (
+        "The webhook endpoints of these users are suspended",
+        "They must reactivate them with `PATCH /v1/webhook_endpoints/ID`, or in the console",
+    ),
+    Repair.ACCOUNT_REMOVED: (
+        "These accounts were opened later, and are removed",
+        "To open one again, run `cluster user set NAME --account BANK`",
+    ),
+    Repair.ACCOUNT_FROZEN: (
+        "These accounts were frozen at that time or at the end, and are frozen",
+        "To release one, run `cluster account unfreeze ACCOUNT`",
+    ),
+    Repair.ACCOUNT_CLOSED: (
+        "These accounts were closed later, and are frozen with their earlier balance",
+        "To close one again, run `cluster account unfreeze`, `withdraw` and `close`",
+    ),
+}
+"""What has happened, and how to repair it."""
 _UNITS_S = {"day": 86_400, "hour": 3600, "minute": 60}
 
 
@@ -31,21 +89,15 @@ def describe_plan(plan: RecoveryResult) -> Iterator[str]:
         for bank in sorted({*history.rescued, *history.dropped}):
             rescued, dropped = pluralize(history.rescued.get(bank, 0), "transaction"), history.dropped.get(bank, 0)
             yield f"The ledger of {bank} adds {rescued}, and contains {dropped:,} that cannot be completed."
-    if back := plan.step_back:
-        yield f"Going back discards {pluralize(back.payments, 'payment')}, and all other later transactions."
-        if back.locked:
-            yield f"It locks these users, whose access was withdrawn later: {_first_names(back.locked)}."
-        if back.removed:
-            yield f"It removes these users, who were added later: {_first_names(back.removed)}."
-    if plan.operators:
-        yield f"Check that you know all of these operators: {', '.join(plan.operators)}."
+    yield from _describe_consequences(plan)
     yield from (f"warning: {loss}" for loss in plan.losses)
     yield from describe_end(plan)
 
 
 def summarize(result: RecoveryResult, *, dry_run: bool, is_rehearsal: bool) -> Iterator[str]:
     """Yield what was recovered."""
-    names, history = ", ".join(result.recovered), pluralize(result.decisions, "transaction")
+    names = ", ".join(dict.fromkeys([*result.resumed, *result.recovered])) if result.recovered else ""
+    history = pluralize(result.decisions, "transaction")
     audit = "a full audit" if result.is_full_audit else "an audit of the records after the backup"
     if is_rehearsal:
         yield f"The rehearsal recovered {history} and passed {audit} in {result.duration_s:,.1f} s."
@@ -62,20 +114,16 @@ def summarize(result: RecoveryResult, *, dry_run: bool, is_rehearsal: bool) -> I
 def describe_next_steps(result: RecoveryResult, *, is_deployed: bool) -> Iterator[str]:
     """Yield what the operator must know and do after a recovery."""
     steps = result.databases
-    yield from _describe_history(result)
+    yield from _describe_consequences(result)
     if result.dropped_file:
-        yield f"{result.dropped_file} lists the {pluralize(result.dropped_postings, 'dropped posting')}."
-    for bank, rolled in result.banks.items():
-        yield from rolled.next_steps(bank)
-    if OUTBOX in result.recovered:
-        yield "The shell's outbox comes from the backup, without the payments that were still waiting in it."
+        yield f"{result.dropped_file} lists the {pluralize(result.dropped.postings, 'dropped posting')}."
     yield from (
         f"The previous data of {name} is in {step.previous}." for name, step in steps.items() if step.previous
     )
     if result.step_back:
         command = "repeat this job without --to" if is_deployed else "run `cluster recover`"
         yield f"To undo this step, {command} before the gateway starts."
-    if result.recovered or result.remote_rebuilds:
+    if result.recovered or result.remote_rebuilds or result.resumed:
         yield "Next: start the gateway." if is_deployed else "Next: `cluster up`."
     rebuild = "its recovery job" if is_deployed else "`./start --recover` on its host"
     for bank, step in steps.items():
@@ -85,20 +133,88 @@ def describe_next_steps(result: RecoveryResult, *, is_deployed: bool) -> Iterato
             yield f"{bank} was not examined. If the gateway refuses that bank, `cluster status` says what to do."
 
 
-def _describe_history(result: RecoveryResult) -> Iterator[str]:
+def _describe_consequences(result: RecoveryResult) -> Iterator[str]:
+    """Yield every warning. The plan and the report both use this function, so neither can say more."""
+    if result.step_back or result.dropped.postings:
+        yield from _describe_dropped(result.dropped)
     if result.gateway or result.step_back:
         yield "All users must log in again. Replace any unused activation links with `cluster user invite`."
-    if (back := result.step_back) and back.locked:
-        yield from (f"locked: {user} ({cause})" for user, cause in back.locked.items())
-        yield (
-            "For each locked user, repeat any freeze or change of role, replace a changed password with `cluster"
-            " user invite` or `cluster user passwd`, and run `cluster user enable`."
+    if result.step_back:
+        yield from _describe_step_back(result.step_back)
+    if result.gateway:
+        yield from _describe_history(result.gateway)
+    for bank, rolled in result.banks.items():
+        yield from rolled.next_steps(bank)
+    if OUTBOX in result.recovered:
+        yield "The shell's outbox comes from the backup, without the payments that were still waiting in it."
+    if result.operators:
+        yield f"Check that each of these operators should still have access: {', '.join(result.operators)}."
+
+
+def _describe_dropped(dropped: DroppedSummary) -> Iterator[str]:
+    def money(minor: int) -> str:
+        try:
+            return format_money(minor, dropped.currency)
+        except ValueError:  # The currency can come from the ledger of a compromised bank.
+            return f"{minor:,} minor units"
+
+    yield "These committed transactions are discarded:" if dropped.kinds else "No money has moved since that time."
+    for name, kind in dropped.kinds.items():
+        noun = "account opening" if name == "open" else name
+        yield f"  {pluralize(kind.count, noun)}" + (
+            f", {money(kind.total_minor)} in total" if kind.total_minor else ""
         )
-    if not (history := result.gateway):
-        return
-    yield "If you revoked any access after that time, revoke it again, and any certificate before the start."
+    if dropped.payouts:
+        yield (
+            "warning: the money of these payouts returns to the accounts, although it may already have been handed"
+            " over. Record each again with `cluster account withdraw`, and do not pay it a second time:"
+        )
+    for payout in dropped.payouts:
+        yield f"  {money(payout.amount_minor)} to {payout.payee}, at {format_time(payout.at_us)}"
+    if dropped.settlements:
+        yield (
+            "warning: these settlements are discarded, although the banks may already have paid them. Deduct them"
+            " from the next settlement, and do not pay them a second time:"
+        )
+    for paid in dropped.settlements:
+        yield f"  {money(paid.amount_minor)} from {paid.payer} to {paid.payee}, at {format_time(paid.at_us)}"
+
+
+def _describe_step_back(back: StepBack) -> Iterator[str]:
+    if back.windows:
+        yield f"These settlement windows are no longer settled: {', '.join(map(str, back.windows))}."
+    if gone := sorted({*back.removed} - {*back.reserved}):
+        yield f"These users were added later, and are removed: {', '.join(gone)}."
+        yield "  Add those whom you know with `cluster user add`, or `cluster user import` and a new --links file."
+    if back.reserved:
+        yield f"These users were added later, and keep only their names: {', '.join(back.reserved)}."
+        yield "  For those whom you know, run `cluster apply` and `cluster user invite NAME`."
+    if back.reopened:
+        accounts = ", ".join(
+            f"{name} with {format_money(minor, back.currency)}" for name, minor in back.reopened.items()
+        )
+        yield f"The next start asks the banks to open these later accounts again: {accounts}."
+        yield "  Remove any that you do not want from users.json first."
+    if back.locked:
+        users = ", ".join(f"{user} ({cause})" for user, cause in back.locked.items())
+        yield f"These users are locked or disabled: {users}."
+        yield "  To let one in, run `cluster user enable NAME`, or `cluster apply` if users.json lists the user."
+    for repair, names in back.repairs.items():
+        problem, remedy = _REPAIRS[repair]
+        yield f"{problem}: {', '.join(names)}."
+        yield f"  {remedy}."
+    if back.has_other_settings:
+        yield "The banks, caps, login providers or second approver changed later, and the stricter ones remain."
+        yield "  `cluster up` or `cluster apply --add-only` puts cluster.yaml into force, so check that file."
+
+
+def _describe_history(history: GatewayRecoveryResult) -> Iterator[str]:
+    yield (
+        "Any access that was revoked after the end of this history, such as a password, a passkey or an API key,"
+        " is valid again. Revoke it again, and revoke any certificate before the start."
+    )
     if history.losses:
-        yield "Tell the banks and merchants that time. A later payment of which no record survives is not listed."
+        yield "Tell the banks and merchants when the history ends. A payment that left no record is not listed."
     if history.committed:
         yield f"The banks' ledgers have added {pluralize(history.committed, 'later transaction')}."
     if names := history.without_password:

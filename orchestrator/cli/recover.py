@@ -29,7 +29,7 @@ from orchestrator.output.console import print_result
 
 if TYPE_CHECKING:
     from nodes.recovery.options import RecoveryOptions
-    from nodes.recovery.roll_forward import RecoveryResult
+    from nodes.recovery.result import RecoveryResult
 
 _BACKUP_DIRECTORY = click.Path(path_type=Path, exists=True, file_okay=False)
 
@@ -74,8 +74,9 @@ def recovery_options(command: Callable[..., None]) -> Callable[..., None]:
     "--backup",
     metavar="DIR",
     type=_BACKUP_DIRECTORY,
-    help="The backup to start from, or a directory of backups, of which the newest usable one is chosen. The"
-    " default is `backups` next to cluster.yaml.",
+    help="The backup to start from, or a directory of backups, of which the newest usable one is chosen. By"
+    " default, the command searches `backups` next to cluster.yaml, and every directory into which"
+    " `cluster backup` has written.",
 )
 @keys_option
 @to_option
@@ -97,8 +98,9 @@ def recover(ctx: click.Context, /, *, bank: str | None, is_rehearsal: bool, file
     result, shows its plan, and asks before it replaces anything. On a new machine, run it with `--backup` and
     `--keys` in a directory that contains only the commit log.
 
-    With `--to`, the command goes back to any moment since the oldest backup. Until the cluster is started again,
-    a plain `cluster recover` undoes that step.
+    With `--to`, the command goes back to any moment since the oldest backup. That is a last resort, because it
+    discards honest payments too. Nothing that was granted later survives, and everything that was withdrawn later
+    stays withdrawn. Until the cluster is started again, a plain `cluster recover` undoes that step.
 
     With BANK, the gateway must be running, and the other banks keep paying. The command stops that bank, rebuilds
     its ledger from the gateway's decisions, starts the bank, and readmits it. A bank that runs elsewhere is only
@@ -213,7 +215,8 @@ def print_recovery(
     lines = list(summarize(result, dry_run=dry_run, is_rehearsal=is_rehearsal))
     lines += () if dry_run or is_rehearsal else describe_next_steps(result, is_deployed=is_deployed)
     text = "\n".join(map(escape_unprintable, lines))
-    print_result(output, text, **to_builtins(result), recovered=result.recovered, ends_at_us=result.ends_at_us)
+    derived = {"recovered": result.recovered, "ends_at_us": result.ends_at_us}
+    print_result(output, text, **to_builtins(result), **derived, dropped_postings=result.dropped.postings)
 
 
 def _recover_bank(

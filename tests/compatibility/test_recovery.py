@@ -44,7 +44,7 @@ def test_a_backup_restores_the_history_after_all_databases_were_lost(recording, 
         restored = cluster.report("restore", str(backup), "--yes")
         saved = json.loads((backup / "backup.json").read_text())["content"]["contents"]
         assert restored["decisions"] == saved["decisions"] + restored["step_back"]["endings"]
-        assert list(restored["step_back"]["locked"]) == ["charlie"], "a passkey replaced the password later"
+        assert restored["step_back"]["repairs"]["login"] == ["charlie"], "a passkey replaced the password later"
         assert_has_recorded_history(cluster, recording, is_whole=False)
         warnings = [warning["code"] for warning in cluster.report("backup")["coded_warnings"]]
         assert "previous_backup_unusable" not in warnings

@@ -41,10 +41,9 @@ KNOWN_DIFFERENCES: dict[str, list[Difference]] = {
     ],
     "use of a backup": [Difference("api_keys/live-key/last_used_at", becomes=False)],
     "restore of an older backup": [
-        # These users were locked, and have lost the credentials that were withdrawn.
+        # The recovery has withdrawn the access of these users again.
         Difference("users/{alice,dave,heidi,judy}/changed_*", another),
         Difference("enrolled_customers/judy/changed_at", another),
-        Difference("api_keys/late-key", ABSENT),
         # The later endings are recorded again, and the banks are told of the revocation again.
         Difference("transactions/{cancellation:late-request,revocation:alice@ICICI*}/epoch", another),
         Difference("transactions/termination:alice@ICICI*/{epoch,payment_id,transaction_id,*_at,*at_us}", another),

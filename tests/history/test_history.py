@@ -157,13 +157,12 @@ def test_the_history_survives_a_restart_an_audit_and_a_backup(cluster):
 
 
 def restore_and_compare(cluster, confirmation):
-    """Go back to the last backup, and deal with the locked users as the command advises."""
+    """Go back to the last backup, and make the repair that the command advises."""
     restored = cluster.report("restore", cluster.results["backup"], confirmation)
-    assert restored["step_back"]["locked"].keys() == {"alice", "dave", "heidi", "judy"}
+    back = restored["step_back"]
+    assert (list(back["locked"]), back["repairs"]) == (["heidi"], {"login": ["dave"], "enrolment": ["judy"]})
     start_and_resume_own_ledger(cluster)
     cluster.run("user", "passwd", "dave", *BY_EVE, stdin=SECOND_PASSWORD)
-    for user in ("alice", "dave"):
-        cluster.run("user", "enable", user, *BY_EVE)
     assert_unchanged(cluster, "recovery of the gateway", "use of a backup", "restore of an older backup")
 
 

@@ -20,7 +20,8 @@ from nodes.core.webhooks import Truncation
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.recovery.gateway import GatewayRecoveryResult
 from nodes.recovery.replay import Heads
-from nodes.recovery.roll_forward import RecoveryOrder, RecoveryResult, recover_databases
+from nodes.recovery.result import RecoveryResult
+from nodes.recovery.roll_forward import RecoveryOrder, recover_databases
 from nodes.storage import database_at
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import GatewayStore
@@ -129,7 +130,8 @@ def recover_files(paths: Mapping[str, Path], *logs: LogLocation, **options: Any)
 
 def rebuild_gateway(paths: Mapping[str, Path], *logs: LogLocation, **options: Any) -> GatewayRecoveryResult | None:
     """Return the gateway's part of `recover_files`, or None if it is current."""
-    return recover_files(paths, *logs, **options).gateway
+    result = recover_files(paths, *logs, **options)
+    return None if result.resumed else result.gateway
 
 
 def rebuild_bank(
@@ -137,4 +139,5 @@ def rebuild_bank(
 ) -> RolledLedger | None:
     """Return a bank's part of `recover_files` after `declare_in_file`, or None if its ledger is current."""
     declare_in_file(paths["gateway"], opening_minor)
-    return recover_files(paths, **options).banks.get(bank)
+    result = recover_files(paths, **options)
+    return result.banks.get(bank) if bank in result.recovered else None

@@ -211,7 +211,7 @@ def test_segments_that_a_backup_covers_can_be_deleted(segmented):
         path.with_name(f"{path.name}.zst").unlink()
     before = segmented.tables()
     segmented.database.unlink()
-    segmented.assert_refused("needs a backup")
+    segmented.assert_refused("--backup")
     (segmented.folder / "copy").rename(segmented.database)
     assert segmented.recover().losses == []
     for name in ("decision", "user_record", "password", "registered_file", "settlement_window"):

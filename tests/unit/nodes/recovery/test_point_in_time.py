@@ -1,6 +1,7 @@
 """`recover --to` takes the money back to any moment, can be undone, and revives no withdrawn access."""
 
 import json
+import re
 import shutil
 from contextlib import contextmanager
 
@@ -12,9 +13,12 @@ from interbank import Outbox, OutboxState, PaymentOrder, new_payment_id
 from interbank.blocking import run_without_loop
 from nodes.common.errors import CommandError
 from nodes.core import mandates
+from nodes.core.activation import Activation
 from nodes.core.api_keys import ApiKey, KeyStatus
+from nodes.core.enrolment import enrol, relink
 from nodes.core.models import Kind, Reason
 from nodes.core.payment_requests import cancellation_of
+from nodes.core.providers import STAFF
 from nodes.core.records import RegisteredFile
 from nodes.core.registry import (
     Bank,
@@ -22,6 +26,7 @@ from nodes.core.registry import (
     ProviderIdentity,
     RegistryChange,
     StoredPassword,
+    activate,
     digest_password,
     import_user,
     lock,
@@ -29,14 +34,21 @@ from nodes.core.registry import (
     secure,
     stamp,
 )
-from nodes.core.roles import Scope
+from nodes.core.roles import Role, Scope
+from nodes.core.step_back import Repair
 from nodes.core.validation import format_payment_id
+from nodes.core.webhooks import Endpoint
+from nodes.gateway.codecs.admin import user_to_proto
 from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.gateway_tables import save_endpoints
 from nodes.storage.registry_change import store_registry_change
+from nodes.storage.registry_tables import RegistryWrites
+from orchestrator.admin.users import LINK_EXPIRED, describe_status
 from orchestrator.cli.backup import backup
-from orchestrator.cli.recover import restore
+from orchestrator.cli.recover import recover, restore
 from tests.support.checkout import approval, charge, grant, reason_of, request
 from tests.support.every_kind import close, opening, order, settle
+from tests.support.in_process_cluster import BANKS, OPENING_MINOR
 from tests.support.recovery import open_store, record_retirement
 from tests.support.recovery_site import original as original
 from tests.support.recovery_site import read_dropped
@@ -105,11 +117,13 @@ def test_a_step_back_is_undone_or_corrected_until_the_cluster_starts(site, paid)
 def test_once_the_cluster_has_started_the_discarded_payments_never_return(site):
     second = site.back_up("second")
     site.recover(to_us=MOMENT_US), site.pay()
+    with site.running() as nodes:  # A real gateway has the banks confirm the accounts when it starts.
+        opened = RegistryWrites(opened=[(user, bank) for user in ("alice", "bob") for bank in BANKS])
+        run_without_loop(nodes.gateway.store.commit(GatewayChanges(registry=opened)))
     before = site.contents()
     assert site.recover().recovered == []
     site.lose("state")
-    site.assert_refused("abandoned", backup=second)
-    site.recover()
+    assert site.recover(backup=second).losses == []
     assert site.contents() == before
 
 
@@ -139,15 +153,19 @@ def test_a_step_back_that_the_log_could_not_undo_needs_more_than_yes(site):
 @pytest.mark.parametrize(
     ("withdraw", "password", "still_valid"),
     [
-        (lambda user: user, "new", (False, False)),
-        (lambda user: secure(user, 5), "", (False, False)),
-        (lambda user: replace(user, is_disabled=True), "", (True, False)),
-        (lambda user: replace(user, api_keys=(replace(user.api_keys[0], revoked_at_us=5),)), "", (True, False)),
-        (lambda user: lock(user, 5), "", (True, True)),
+        (lambda user: user, "new", (True, False, False)),
+        (lambda user: secure(user, 5), "", (True, False, False)),
+        (lambda user: replace(user, is_disabled=True), "", (False, True, False)),
+        (
+            lambda user: replace(user, api_keys=(replace(user.api_keys[0], revoked_at_us=5),)),
+            "",
+            (True, True, False),
+        ),
+        (lambda user: lock(user, 5), "", (False, True, True)),
     ],
     ids=["password changed", "secured", "disabled", "key revoked", "locked"],
 )
-def test_a_user_whose_access_was_withdrawn_later_is_locked_without_it(site, withdraw, password, still_valid):
+def test_a_user_loses_exactly_the_access_that_was_withdrawn_later(site, withdraw, password, still_valid):
     with site.running() as nodes:
         store_user(nodes, load_user(nodes, "bob"), "chosen after the backup")
         alice, bob = load_user(nodes, "alice"), load_user(nodes, "bob")
@@ -157,28 +175,109 @@ def test_a_user_whose_access_was_withdrawn_later_is_locked_without_it(site, with
         store_user(nodes, withdraw(load_user(nodes, "alice")), password)
         store_user(nodes, new_user(declare("mallory"), "", "eve"), "hers")
     back = site.recover(to_us=MOMENT_US).step_back
-    assert (list(back.locked), back.removed) == (["alice"], ["mallory"])
+    assert back.removed == ["mallory"]
     with site.running() as nodes:
         alice, passwords = (
             load_user(nodes, "alice"),
             run_without_loop(nodes.gateway.store.registry.read_passwords(0, 9)),
         )
-        assert (alice.is_enabled, load_user(nodes, "bob"), load_user(nodes, "mallory")) == (False, bob, None)
+        assert (load_user(nodes, "bob"), load_user(nodes, "mallory")) == (bob, None)
     has_key = any(alice.status_of(key, 1) is KeyStatus.ACTIVE for key in alice.api_keys)
-    assert ("alice" in passwords, has_key) == still_valid
+    assert (alice.is_enabled, "alice" in passwords, has_key) == still_valid
+    assert ("alice" in back.locked, Repair.LOGIN in back.repairs) == (not still_valid[0], not still_valid[1])
     assert (passwords["bob"].password_hash, "mallory" in passwords) == ("chosen after the backup", False)
 
 
-def test_the_former_subject_of_a_relinked_customer_does_not_return(site):
+def test_neither_subject_of_a_relinked_customer_logs_in_until_the_bank_decides(site):
     old, new = (ProviderIdentity("HDFC", "https://id.example", subject) for subject in ("thief", "owner"))
     with site.running() as nodes:
         store_user(nodes, replace(new_user(declare("ravi"), "", "eve"), identity=old))
     with later(site) as nodes:
         store_user(nodes, replace(load_user(nodes, "ravi"), identity=new))
+    assert site.recover(to_us=MOMENT_US).step_back.repairs == {Repair.ENROLMENT: ["ravi"]}
+    with site.running() as nodes:
+        ravi = load_user(nodes, "ravi")
+    assert not ravi.is_enabled
+    assert enrol("ravi", new, relink(ravi, "thief", new)).is_enabled
+
+
+def test_nobody_is_locked_for_pairing_a_till_or_accepting_an_invitation(site):
+    with site.running() as nodes:
+        bob = load_user(nodes, "bob")
+        code = ApiKey("ab" * 32, "till", (Scope.PAIRING,), bob.credential_digest, 1)
+        store_user(nodes, replace(bob, api_keys=(code,)))
+        store_user(
+            nodes, replace(load_user(nodes, "alice"), password_digest="", activation=Activation("link", 2**62))
+        )
+    with later(site) as nodes:
+        till = replace(code, digest="cd" * 32, scopes=(Scope.TILL,))
+        store_user(nodes, replace(load_user(nodes, "bob"), api_keys=(till,)))
+        store_user(nodes, activate(load_user(nodes, "alice"), "chosen"), "chosen")
+    back = site.recover(to_us=MOMENT_US).step_back
+    assert (back.locked, back.repairs) == ({}, {Repair.LOGIN: ["alice"], Repair.TILL: ["bob"]})
+    with site.running() as nodes:
+        alice, stall = load_user(nodes, "alice"), load_user(nodes, "bob")
+    assert (stall.is_enabled, stall.api_keys, stall.credential_digest) == (True, (), bob.credential_digest)
+    assert describe_status(user_to_proto(alice, (), 0, "")) == LINK_EXPIRED, "`user import --renew` invites her"
+
+
+def test_a_passkey_that_only_confirmed_a_providers_login_does_not_become_a_login(site):
+    with site.running() as nodes:
+        staff = replace(new_user(declare("dave", Role.OPERATOR), "", "eve"), passkeys=WITH_BOTH.passkeys)
+        store_user(nodes, replace(staff, identity=ProviderIdentity(STAFF, "https://old.example", "dave")))
+    with later(site) as nodes:
+        store_user(nodes, replace(staff, identity=ProviderIdentity(STAFF, "https://new.example", "dave")))
     site.recover(to_us=MOMENT_US)
     with site.running() as nodes:
-        found = run_without_loop(nodes.gateway.store.registry.find_subjects("HDFC", ["thief", "owner"]))
-    assert [user.identity for user in found] == [new]
+        assert (load_user(nodes, "dave").identity, load_user(nodes, "dave").passkeys) == (None, ())
+
+
+@pytest.mark.parametrize("has_users_file", [True, False])
+def test_an_intruder_who_claims_to_come_from_the_users_file_keeps_nothing(site, has_users_file):
+    with later(site) as nodes:
+        intruder = import_user(declare("mallory", Role.OPERATOR, accounts={"SBI": 5_000_000}), "eve")
+        store_user(nodes, replace(intruder, passkeys=WITH_BOTH.passkeys))
+    if not has_users_file:
+        (site.root / "users.json").unlink()
+    assert site.recover(to_us=MOMENT_US).step_back.removed == ["mallory"]
+    assert site.contents() == site.before
+    with site.running() as nodes:
+        found = load_user(nodes, "mallory")
+    kept = found and (found.role, found.password_digest, found.passkeys, found.accounts)
+    assert kept == (None if has_users_file else (Role.CUSTOMER, "", (), ()))
+
+
+def test_an_account_on_which_no_bank_has_voted_is_left_to_the_gateway(site):
+    with site.running() as nodes:
+        store_user(nodes, import_user(declare("gina", accounts={"SBI": 5_000_000}), "eve"))
+    with later(site) as nodes:
+        nodes.pay(7)
+    site.recover(to_us=MOMENT_US)
+    assert site.contents() == site.before
+    with site.running() as nodes:
+        assert run_without_loop(nodes.gateway.store.registry.load_pending(["gina"])) == {"gina": ["SBI"]}
+
+
+def test_a_step_back_does_not_take_a_bank_above_a_ceiling_that_was_lowered_later(site):
+    with later(site) as nodes:
+        nodes.submit(order(Kind.WITHDRAWAL, "bob", 900))
+    config = site.folder.config
+    config.write_text(config.read_text().replace("\n  SBI:\n", "\n  SBI:\n    ceiling: 15\n"))
+    site.assert_refused("ceiling of ₹15.00", to_us=MOMENT_US)
+
+
+def test_the_plan_gives_the_sums_and_names_the_payouts_and_settlements_before_it_asks(site):
+    with later(site) as nodes:
+        nodes.submit(order(Kind.DEPOSIT, "bob", 500_000)), nodes.submit(order(Kind.WITHDRAWAL, "bob", 40_000))
+        settle(nodes, close(nodes))
+        store_user(nodes, new_user(declare("mallory"), "", "eve"))
+    arguments = [f"--file={site.folder.config}", "--to=1970-01-01T01:00Z"]
+    plan = CliRunner().invoke(recover, arguments).stderr
+    for fact in ("1 deposit, ₹5,000.00", "₹400.00 to bob@SBI", "₹0.12 from ICICI to HDFC", "mallory"):
+        assert fact in plan
+    report = CliRunner().invoke(recover, [*arguments, "--yes"], catch_exceptions=False).stdout
+    new = [line for line in report.splitlines() if line not in plan and "history ends" not in line]
+    assert all(re.match(r"Recovered |/.*csv |The previous data |To undo |Next: ", line) for line in new), new
 
 
 def test_later_revocations_and_the_second_approver_stay_but_a_later_payment_file_is_forgotten(site):
@@ -229,7 +328,7 @@ def test_a_retired_bank_stays_retired_unless_that_would_strand_a_debt(site):
             assert run_without_loop(store.registry.newest_banks()).retired == ("SBI",)
 
 
-def test_a_bank_that_joined_later_stays_a_member_with_an_empty_ledger(site):
+def test_a_bank_that_joined_later_gets_an_empty_ledger_and_must_be_admitted_again(site):
     config = site.folder.config
     config.write_text(config.read_text().replace("\nbanks:\n", "\nbanks:\n  AXIS:\n    address: localhost:7999\n"))
     with later(site) as nodes:
@@ -239,27 +338,56 @@ def test_a_bank_that_joined_later_stays_a_member_with_an_empty_ledger(site):
     assert site.recover().recovered == ["AXIS"]
     assert site.recover(to_us=MOMENT_US).databases["AXIS"].source == "empty"
     with site.running() as nodes:
-        assert run_without_loop(nodes.gateway.store.registry.newest_banks()).banks == settings.banks
+        assert run_without_loop(nodes.gateway.store.registry.newest_banks()).banks == settings.banks[1:]
     assert site.recover().recovered == []
 
 
-def test_the_owner_of_an_account_that_was_frozen_later_is_locked_unless_it_was_unfrozen(site):
+def test_an_account_that_was_frozen_or_closed_later_is_frozen_unless_it_was_unfrozen(site):
+    def at_icici(transaction):
+        return replace(transaction, payer_bank="ICICI", payee_bank="ICICI")
+
     with later(site) as nodes:
         for kind, user in ((Kind.FREEZE, "alice"), (Kind.FREEZE, "bob"), (Kind.UNFREEZE, "bob")):
             nodes.submit(order(kind, user))
-    assert list(site.recover(to_us=MOMENT_US).step_back.locked) == ["alice"]
-    with site.running() as nodes:
-        assert [load_user(nodes, name).is_enabled for name in ("alice", "bob")] == [False, True]
-
-
-def test_a_user_whom_the_file_added_later_is_locked_if_her_account_was_frozen(site):
+        for kind, minor in ((Kind.WITHDRAWAL, OPENING_MINOR), (Kind.CLOSE, 0)):
+            assert reason_of(nodes.submit(at_icici(order(kind, "bob", minor)))) is Reason.NONE
+    back = site.recover(to_us=MOMENT_US).step_back
+    assert (back.locked, site.contents()["ICICI"]) == ({}, site.before["ICICI"])
+    assert back.repairs == {Repair.ACCOUNT_FROZEN: ["alice@SBI"], Repair.ACCOUNT_CLOSED: ["bob@ICICI"]}
     with later(site) as nodes:
-        store_user(nodes, import_user(declare("gina", accounts={"SBI": 9}), "dave"))
+        payouts = [order(Kind.WITHDRAWAL, user, 1) for user in ("alice", "bob", "bob")]
+        reasons = [reason_of(nodes.submit(payout)) for payout in (*payouts[:2], at_icici(payouts[2]))]
+    assert reasons == [Reason.ACCOUNT_FROZEN, Reason.NONE, Reason.ACCOUNT_FROZEN]
+
+
+def test_a_user_whom_the_file_added_later_is_locked_if_her_account_was_frozen(site, monkeypatch):
+    entry = declare("gina", accounts={"SBI": 9})
+    monkeypatch.setattr("orchestrator.backup.recover_cluster.read_users", lambda _: [entry])
+    with later(site) as nodes:
+        store_user(nodes, import_user(entry, "dave"))
         nodes.submit(opening("gina", 9))
         nodes.submit(order(Kind.FREEZE, "gina"))
-    assert list(site.recover(to_us=MOMENT_US).step_back.locked) == ["gina"]
+    back = site.recover(to_us=MOMENT_US).step_back
+    assert (list(back.locked), back.reopened) == (["gina"], {"gina@SBI": 9})
     with site.running() as nodes:
         assert not load_user(nodes, "gina").is_enabled
+
+
+def test_an_endpoint_that_an_earlier_release_has_changed_since_the_backup_is_deleted(site):
+    def save(nodes, **urls):
+        endpoints = [Endpoint(name, "bob", url, "secret") for name, url in urls.items()]
+        run_without_loop(nodes.gateway.store.commit(save_endpoints(endpoints)))
+
+    with site.running() as nodes:
+        save(nodes, changed="https://shop.example", kept="https://shop.example")
+    site.back_up("second")
+    with later(site) as nodes:
+        save(nodes, changed="https://thief.example"), nodes.pay()
+    site.recover(to_us=MOMENT_US)
+    with site.running() as nodes:
+        assert [found.id for found in run_without_loop(nodes.gateway.store.tables.endpoints.of_user("bob"))] == [
+            "kept"
+        ]
 
 
 def test_the_shells_outbox_forgets_only_the_discarded_payments(site, paid):
@@ -290,13 +418,14 @@ def test_a_pruned_log_still_allows_a_step_back_and_its_undoing(site, monkeypatch
         assert site.contents() == expected
 
 
-def test_a_passkey_that_was_removed_later_stays_removed_and_a_former_merchant_is_locked(site):
+def test_a_passkey_and_a_merchant_status_that_were_removed_later_stay_removed(site):
     with site.running() as nodes:
         store_user(nodes, replace(load_user(nodes, "alice"), passkeys=WITH_BOTH.passkeys, password_digest=""))
         store_user(nodes, replace(load_user(nodes, "bob"), merchant=Merchant("Shop", ("https://shop.example",))))
     with later(site) as nodes:
         store_user(nodes, replace(load_user(nodes, "alice"), passkeys=WITH_BOTH.passkeys[1:]))
         store_user(nodes, replace(load_user(nodes, "bob"), merchant=None))
-    assert list(site.recover(to_us=MOMENT_US).step_back.locked) == ["alice", "bob"]
+    assert site.recover(to_us=MOMENT_US).step_back.locked == {}
     with site.running() as nodes:
+        assert load_user(nodes, "bob").merchant is None
         assert load_user(nodes, "alice").passkeys == WITH_BOTH.passkeys[1:]

@@ -162,7 +162,7 @@ def test_a_used_link_stays_used_and_an_unused_one_ends(folder, monkeypatch, comm
 def test_a_restore_takes_the_changes_from_an_intact_database_without_a_log(folder, backup):
     asyncio.run(withdraw_access(folder))
     shutil.rmtree(folder.root / "commit-log")
-    assert list(bring_back(folder, backup, "restore", "intact").step_back.locked) == ["alice", "bob", "dave"]
+    assert list(bring_back(folder, backup, "restore", "intact").step_back.locked) == ["bob", "dave"]
     assert asyncio.run(who_can_log_in(folder)) == UNAFFECTED
 
 
@@ -280,7 +280,8 @@ def test_display_names_survive_and_erased_ones_stay_erased(folder, monkeypatch, 
     asyncio.run(change(bob={"display_name": ""}, carol={"display_name": ""}, dave={"display_name": "Dave New"}))
     bring_back(folder, backup, command, disk)
     assert b"Quillfeather" not in folder.database("gateway").read_bytes()
-    assert asyncio.run(change()) == {"alice": "Alice Kept", "dave": "Dave New"}
+    renamed = {"dave": "Dave New"} if command == "recover" else {}
+    assert asyncio.run(change()) == {"alice": "Alice Kept", **renamed}
 
 
 def test_a_recovery_keeps_the_display_name_of_a_disabled_user(folder, backup):
@@ -294,12 +295,13 @@ def test_a_recovery_keeps_the_display_name_of_a_disabled_user(folder, backup):
     assert list(asyncio.run(review())) == ["bob"]
 
 
-def test_a_user_whom_the_file_added_later_does_not_get_her_first_password_back(folder, backup):
+def test_a_user_whom_the_file_added_later_gets_none_of_her_passwords_back(folder, backup, monkeypatch):
     async def add_and_change():
         async with running(folder, file) as gateway:
             await gateway.log_in("erin", new_password=NEW)
 
     file = [*FILE, entry("erin")]
+    monkeypatch.setattr("orchestrator.backup.recover_cluster.read_users", lambda _: file)
     asyncio.run(add_and_change())
     restore_backup(folder, backup)
-    assert [password for name, password in asyncio.run(who_can_log_in(folder, file)) if name == "erin"] == [NEW]
+    assert [password for name, password in asyncio.run(who_can_log_in(folder, file)) if name == "erin"] == []

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shutil
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -24,6 +25,7 @@ from nodes.storage.registry_tables import RegistryWrites
 from nodes.storage.sqlite import SqliteDatabase, reader
 from orchestrator.backup.keys import find_keys
 from orchestrator.backup.recover_cluster import rehearse
+from orchestrator.cli.backup import backup
 from orchestrator.cli.main import cluster
 from orchestrator.cli.recover import recover
 from orchestrator.config.cluster_yaml import load_config
@@ -135,10 +137,10 @@ def test_a_password_that_was_planted_in_a_stale_database_is_not_recovered(site):
 
 @pytest.mark.parametrize("name", ["backup.json", "state/gateway.db", "state/SBI.db"])
 @pytest.mark.slow
-def test_a_damaged_backup_is_skipped_unless_it_was_named(site, name):
+def test_a_damaged_backup_is_skipped_but_fails_a_rehearsal(site, name):
     flip((second := site.back_up("second")) / name)
     site.lose("state")
-    site.assert_refused("second", backup=second)
+    site.assert_refused("second", run=rehearse, backup=second)
     assert site.recover().backup == str(second.with_name("first"))
     assert site.contents() == site.before
 
@@ -154,6 +156,74 @@ def test_deleted_segments_are_a_gap_only_for_a_backup_that_does_not_cover_them(s
     site.assert_refused("before the gap end at transaction 4", backup=site.root / "backups" / "first")
     site.recover()
     assert site.contents() == before
+
+
+@pytest.fixture
+def pruned(site, tmp_path, monkeypatch):
+    """Back up to another disk until the log is pruned, and return that disk and the cluster's contents."""
+    monkeypatch.setattr("nodes.storage.commit_log.SEGMENT_BYTES", 1)
+    monkeypatch.setattr("nodes.telemetry.archives.Archiver._compress", lambda *_: None)
+    site.lose("backups"), site.pay(), site.pay()
+    arguments = [f"--file={site.folder.config}", "-ojson"]
+    done = CliRunner().invoke(backup, [*arguments, f"--into={tmp_path / 'disk'}", "--keep=1"])
+    assert json.loads(done.stdout)["deleted_segments"]
+    CliRunner().invoke(backup, [*arguments, str(tmp_path / "stick" / "once")], catch_exceptions=False)
+    shutil.rmtree(tmp_path / "stick")
+    site.pay()
+    return tmp_path / "disk", site.contents()
+
+
+@pytest.mark.parametrize("lost", [["gateway"], NODES])
+def test_a_plain_recovery_finds_the_backups_wherever_the_cluster_has_written_them(site, pruned, lost):
+    site.lose("state") if lost == NODES else site.suffer(gateway="lost")
+    result = site.recover()
+    assert (Path(result.backup).parent, site.contents()) == pruned
+
+
+@pytest.mark.parametrize("has_record", [True, False], ids=["a record of the backups", "only a pruned log"])
+@pytest.mark.slow
+def test_no_recovery_loses_all_users_while_a_backup_may_exist(site, pruned, has_record):
+    disk, before = pruned
+    site.suffer(gateway="lost"), disk.rename(unmounted := disk.with_name("unmounted"))
+    if not has_record:
+        site.folder.backup_place.unlink(), site.folder.backup_directories.unlink()
+    site.assert_refused("--backup", accept_loss=True)
+    site.recover(backup=unmounted)
+    assert site.contents() == before
+
+
+@pytest.mark.parametrize("lost", [["gateway"], ["gateway", "HDFC"], NODES], ids=str)
+@pytest.mark.slow
+def test_an_unstarted_recovery_is_replaced_when_a_better_backup_turns_up(site, tmp_path, monkeypatch, lost):
+    monkeypatch.setattr("nodes.storage.commit_log.SEGMENT_BYTES", 1)
+    monkeypatch.setattr("nodes.telemetry.archives.Archiver._compress", lambda *_: None)
+    site.pay(), site.back_up("second").rename(better := tmp_path / "second"), site.pay()
+    before = site.contents()
+    min(site.root.glob("commit-log/gateway/*.log.*")).unlink()
+    site.suffer(**dict.fromkeys(lost, "lost"))
+    assert site.recover(accept_loss=True).losses
+    assert site.recover().recovered == []
+    assert site.recover(backup=better).losses == []
+    assert (site.contents(), list(site.folder.logs.glob("dropped-*"))) == (before, [])
+    site.pay(), site.suffer(gateway="lost")
+    assert site.recover(backup=better).losses == []
+
+
+@pytest.mark.slow
+def test_a_recovery_from_a_backup_alone_warns_first_and_a_repetition_reports_the_same(site, tmp_path):
+    def run(site, *options):
+        done = CliRunner().invoke(recover, [f"--file={site.folder.config}", *options])
+        ignored = re.compile(r"The previous data .*\n|dropped-\S+|, [\d,]+ days ago|" + re.escape(str(site.root)))
+        return ignored.sub("", done.stdout), ignored.sub("", done.stderr)
+
+    site.suffer(gateway="lost", HDFC="lost"), site.lose("commit-log")
+    uninterrupted = Site(shutil.copytree(site.root, tmp_path / "other"))
+    report, plan = run(uninterrupted, "--accept-loss")
+    assert "passkey" in plan
+    assert all(line in plan or re.match(r"Recovered |/logs/|Next: ", line) for line in report.splitlines())
+    with site.killed_before("HDFC"):
+        site.recover(accept_loss=True)
+    assert run(site, "--yes")[0] == report
 
 
 @pytest.mark.parametrize("node", ["gateway", "HDFC"])
@@ -257,15 +327,15 @@ def test_a_new_directory_does_not_write_to_a_commit_log_until_its_owner_is_relea
     config, new, lines = site.folder.config, Site(tmp_path / "new"), []
     config.write_text(with_setting(config.read_text(), "gateway", f"commit_log: {site.root}/commit-log"))
     (owner := site.root / "commit-log/gateway/owner").write_text(f"{site.root}\n")
-    backup, keys = site.back_up("second"), site.root / "keys"
+    second, keys = site.back_up("second"), site.root / "keys"
     new.root.mkdir()
     before = site.files()
     with pytest.raises(CommandError, match=str(owner)):
-        new.recover(backup=backup, keys=keys, announce=lines.append)
+        new.recover(backup=second, keys=keys, announce=lines.append)
     assert site.files() == before
     assert any("certificate" in line for line in lines), "the notes about the installed keys are not lost"
     owner.unlink()
-    assert new.recover(backup=backup, keys=keys).decisions == 8
+    assert new.recover(backup=second, keys=keys).decisions == 8
 
 
 def test_a_database_of_an_unsupported_release_is_not_taken_as_damaged(site):
