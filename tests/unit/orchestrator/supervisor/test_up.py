@@ -171,7 +171,13 @@ def test_a_fatal_node_fails_a_restart_with_its_output_and_the_next_up_starts_it(
 
 @pytest.mark.parametrize(
     ("edit", "is_applied"),
-    [("", True), ("gateway: {address: localhost:1003}", False), ("no_such_key: 1", False)],
+    [
+        ("", True),
+        ("gateway: {address: localhost:1003}", False),
+        ("no_such_key: 1", False),
+        ("envoy: {listen: 0.0.0.0}\ndemo: true", False),
+        ("envoy: {listen: 0.0.0.0}", True),
+    ],
 )
 def test_a_restarted_console_learns_of_a_new_bank_unless_the_file_would_break_it(
     tmp_path, monkeypatch, edit, is_applied
