@@ -64,6 +64,8 @@ class DroppedSummary(Struct):
     kinds: dict[str, DroppedKind] = {}
     """The transactions, by the lower-case name of their kind."""
     payouts: list[DroppedTransfer] = []
+    balances: dict[str, int] = {}
+    """The balance after the recovery, in minor units, of each account in ``payouts`` that could be read."""
     settlements: list[DroppedTransfer] = []
 
     def add(self, postings: Iterable[DroppedPosting], *, are_grouped: bool) -> None:

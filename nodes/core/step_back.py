@@ -25,6 +25,7 @@ class Repair(StrEnum):
     """Something that a user had at one of the two times, lacks after going back, and may need again."""
 
     LOGIN = auto()
+    LOGIN_REMOVED = auto()
     PASSKEY = auto()
     API_KEY = auto()
     TILL = auto()
@@ -156,10 +157,10 @@ def _has_login(user: User) -> bool:
 def list_repairs(then: User, now: User, kept: User, now_us: int) -> Iterator[Repair]:
     """Yield what ``kept``, which is the stamped result of going back, lacks.
 
-    A login, a passkey or a key that was given up later needs no repair. Any other change may have been a thief's.
+    A passkey or a key that was given up later needs no repair. Any other change may have been a thief's.
     """
-    if not _has_login(kept) and (_has_login(then) or _has_login(now) or now.activation) and then != now:
-        yield Repair.LOGIN
+    if not _has_login(kept) and (_has_login(then) or _has_login(now)):
+        yield Repair.LOGIN if kept.activation else Repair.LOGIN_REMOVED
     elif {passkey.id for passkey in now.passkeys} != {passkey.id for passkey in kept.passkeys}:
         yield Repair.PASSKEY
     for key in now.api_keys:

@@ -28,6 +28,7 @@ from nodes.core.process_names import GATEWAY
 from nodes.core.records import RECORDS_PAGE, LogPosition
 from nodes.core.registry import DeclaredUser, RegistryChange, User, digest_password, lock, stamp
 from nodes.core.replay import RecoveryError
+from nodes.core.settlement import Debt
 from nodes.core.step_back import Repair, list_repairs, reserve_name, take_settings_back, take_user_back
 from nodes.core.webhooks import Endpoint
 from nodes.gateway.batch import begin_epoch
@@ -69,8 +70,10 @@ class StepBack(Struct, kw_only=True):
     """The number of discarded payments, captures, charges and refunds."""
     endings: int = 0
     """The number of later revocations, cancellations, voids and freezes that are recorded again."""
-    windows: list[int] = []
-    """The numbers of the settlement windows that were settled later."""
+    unsettled_windows: list[int] = []
+    """The numbers of the settlement windows that stay closed, but lose a later settlement."""
+    reopened_debts: list[Debt] = []
+    """The debts of the settlement windows that were closed later, which the banks may already have paid."""
     removed: list[str] = []
     """The users who were added later. Those in ``reserved`` remain without access, and the others are gone."""
     reserved: list[str] = []
@@ -152,9 +155,12 @@ async def step_back(
     """Turn ``store``, which ends at the time ``at_us``, into a new timeline. Raises `RecoveryError`."""
     end, position = await store.chain_head(), await latest.tables.position()
     result = StepBack(ends_at_us=await read_time(store, end))
-    result.windows = [
-        window.number for window in await latest.windows() if window.settled_at_us and window.entry > end.number
-    ]
+    closed = {window.number for window in await store.windows()}
+    for window in {window.number: window for window in await latest.windows()}.values():
+        if window.number not in closed:
+            result.reopened_debts += window.debts()
+        elif window.entry > end.number:
+            result.unsettled_windows.append(window.number)
     await raise_epoch(store, position.epoch)
     await record_gateway(store, order, dict.fromkeys(banks, position.head))
     blocked = await _repeat_withdrawals(store, latest, end.last_sequence, result)

@@ -99,6 +99,11 @@ class Heads:
         """The chain entries that are recorded in the head files."""
         return {head.position.head for head in self._heads.values()}
 
+    @property
+    def newest_entry(self) -> int:
+        """The highest number of the `entries`, or 0 if there are none."""
+        return max((entry.number for entry in self.entries), default=0)
+
     def describe_missing_logs(self) -> str:
         """Return a sentence that reports that no commit log was found, and where it was expected."""
         folders = " or ".join(str(location.folder) for location in self.locations)

@@ -60,6 +60,8 @@ class Unstarted(Struct):
     result: RecoveryResult
     reach: LogPosition
     """How far its copy and its commit log reached together."""
+    logged_entry: int
+    """The newest chain entry that the head files of the commit log recorded at the time."""
     position: LogPosition
     """The position of the recovered database. A start of the gateway raises the epoch."""
 
@@ -77,9 +79,9 @@ class Unstarted(Struct):
         )
 
 
-async def remember(gateway: GatewayStore, result: RecoveryResult, reach: LogPosition) -> None:
+async def remember(gateway: GatewayStore, result: RecoveryResult, reach: LogPosition, logged_entry: int) -> None:
     """Store a recovery's result in the database that it has built."""
-    note = json.encode(Unstarted(result, reach, await gateway.tables.position())).decode()
+    note = json.encode(Unstarted(result, reach, logged_entry, await gateway.tables.position())).decode()
     await gateway.commit(GatewayChanges(registry=RegistryWrites(notes={_NOTE: note})))
 
 

@@ -78,6 +78,7 @@ from nodes.recovery.survey import (
 )
 from nodes.storage import SqliteDatabase
 from nodes.storage.commit_log import Fault, find_timeline
+from nodes.storage.copy import pages
 from nodes.storage.errors import CorruptDatabase, NotInChain
 from nodes.storage.interface import Database, GatewayStore
 
@@ -229,6 +230,7 @@ class _Attempt:
         result.backup = str(self.backup.path) if self.backup else None
         if result.step_back:
             self._require_room()
+        await self._add_balances()
         if self._staged or result.remote_rebuilds or result.losses or order.is_configuration_restored:
             order.confirm(self._report())
             if not order.dry_run:
@@ -250,14 +252,21 @@ class _Attempt:
         earlier, heads = self._unstarted, self._order.heads
         if not (earlier and earlier.result.gateway) or heads.timeline >= earlier.position.timeline:
             return
-        start = await choose_start(None, self.backup, heads)
+        start, history = await choose_start(None, self.backup, heads), earlier.result.gateway
         if measure_reach(start.position) > measure_reach(earlier.reach):
             # Unless the log is complete, only a rebuilt ledger may still contain a payment that was rescued.
-            rebuilt = earlier.result.banks if heads.are_in_place and not start.find_loss(heads) else {}
+            is_complete = heads.are_in_place and not start.find_loss(heads)
+            rebuilt = earlier.result.banks if is_complete or not (history.committed or history.unknown) else {}
             stale = Step(State.STALE, "its recovery is replaced by one that reaches further")
             self._lost = {**dict.fromkeys((GATEWAY, *rebuilt), stale), **self._lost}
             self._steps |= self._lost
             self._undone = earlier.position
+        elif heads.newest_entry > max(earlier.logged_entry, earlier.reach.head.number):
+            raise RecoveryError(
+                "nothing was changed. Since the last recovery, a commit log has turned up that reaches further,"
+                f" but it cannot be used yet. {start.find_loss(heads)} Pass a backup with --backup, or move that"
+                " log away to keep the shorter history"
+            )
 
     async def _survey(self) -> None:
         for bank in self._banks:
@@ -462,6 +471,15 @@ class _Attempt:
         async with await copy.open_bank(bank) as store:
             return await roll_forward(store, history, self._order.own_ledgers.get(bank))
 
+    async def _add_balances(self) -> None:
+        """Look up what a payout's account contains without it, which is less if it included dropped payments."""
+        for bank in self._result.banks:
+            payouts = [payout for payout in self._result.dropped.payouts if payout.payee.endswith(f"@{bank}")]
+            async with await self._staged[bank].open_bank(bank) as ledger:
+                for page in pages(payouts):
+                    for account in await ledger.load_accounts({payout.payee.partition("@")[0] for payout in page}):
+                        self._result.dropped.balances[f"{account.name}@{bank}"] = account.posted
+
     # -- the audit and the swap -------------------------------------------------
 
     def _audit(self) -> None:
@@ -516,7 +534,7 @@ class _Attempt:
             for bank in result.remote_rebuilds:
                 await order_rebuild(gateway, bank, order.actor, order.reason)
             if result.gateway or result.step_back:
-                await remember(gateway, result, self._reach)
+                await remember(gateway, result, self._reach, order.heads.newest_entry)
             if (history := self._report().gateway) and history.committed:
                 # No log has the rescued payments yet, so the new ledgers must be able to rescue them again.
                 proof = (await HeadProofs.load(order.heads.key, gateway)).issue(await gateway.chain_head())

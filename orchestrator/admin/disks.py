@@ -54,7 +54,7 @@ def read_backup_place(folder: ClusterFolder) -> BackupPlace | None:
 
 
 def list_backup_directories(folder: ClusterFolder) -> list[Path]:
-    """Return the directories into which the cluster has written backups. They may no longer exist."""
+    """Return the directories in which the cluster has written or found backups. They may no longer exist."""
     directories = []
     with suppress(FileNotFoundError, ValueError, TypeError):
         directories = [*map(Path, json.loads(folder.backup_directories.read_bytes()))]
@@ -62,11 +62,17 @@ def list_backup_directories(folder: ClusterFolder) -> list[Path]:
     return [*dict.fromkeys([*directories, *([last.directory] if last else [])])]
 
 
-def record_backup_place(folder: ClusterFolder, directory: Path) -> None:
-    """Remember the directory of a new backup. A disk that is missing stays on record until it returns."""
-    with suppress(OSError):  # The backup is good even if the cluster's own disk is full.
+def add_backup_directory(folder: ClusterFolder, directory: Path) -> None:
+    """Make later recoveries search ``directory``, unless the cluster's own disk cannot be written."""
+    with suppress(OSError):
         directories = dict.fromkeys([*list_backup_directories(folder), directory])
         atomic_write(folder.backup_directories, json.dumps([*map(str, directories)]).encode())
+
+
+def record_backup_place(folder: ClusterFolder, directory: Path) -> None:
+    """Remember the directory of a new backup. A disk that is missing stays on record until it returns."""
+    add_backup_directory(folder, directory)
+    with suppress(OSError):  # The backup is good even if the cluster's own disk is full.
         mount_point = find_missing_mount(folder, directory) or _find_mount_point(directory)
         atomic_write(folder.backup_place, json.dumps([str(directory), str(mount_point)]).encode())
 

@@ -30,7 +30,7 @@ from nodes.recovery.roll_forward import RecoveryOrder, recover_databases
 from nodes.storage import STORE_FAILURES, database_at
 from nodes.storage.commit_log import LogDamaged
 from orchestrator.admin.client import connect_bank
-from orchestrator.admin.disks import list_backup_directories
+from orchestrator.admin.disks import add_backup_directory, list_backup_directories
 from orchestrator.backup.configuration import Filled, fill_directory
 from orchestrator.backup.keys import Keys, find_keys, find_lost_revocations
 from orchestrator.backup.moving import find_former_files, retire_file
@@ -84,6 +84,8 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
         if not options.dry_run:
             for node in former:
                 result.databases[node].previous = str(retire_file(folder, node, locations[node]))
+            if options.backup and result.backup and result.recovered:  # A new machine knows no other directory.
+                add_backup_directory(folder, Path(result.backup).parent)
             result.notes = filled.notes
             folder.restoring.unlink(missing_ok=True)
     return result

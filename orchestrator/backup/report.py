@@ -15,10 +15,15 @@ from nodes.recovery.survey import State
 from orchestrator.output.formats import pluralize
 
 _NAMES_SHOWN = 20
+_RENEW = "`cluster user import FILE --renew --links NEW_FILE` for the members in a file"
 _REPAIRS = {
     Repair.LOGIN: (
         "These users can no longer log in, because their password or passkey was set or replaced later",
-        "Run `cluster user invite NAME`, or `cluster user import FILE --renew` for the members in a file",
+        f"Run `cluster user invite NAME`, or {_RENEW}",
+    ),
+    Repair.LOGIN_REMOVED: (
+        "These users were secured, or lost their login in another way, and still cannot log in",
+        "Once you have verified who is asking, run `cluster user invite NAME`",
     ),
     Repair.PASSKEY: ("These users lose a later passkey", "They can log in with an older one, and add it again"),
     Repair.API_KEY: ("These users lose an API key", "They must create a new one, with `key create` in the shell"),
@@ -138,7 +143,8 @@ def _describe_consequences(result: RecoveryResult) -> Iterator[str]:
     if result.step_back or result.dropped.postings:
         yield from _describe_dropped(result.dropped)
     if result.gateway or result.step_back:
-        yield "All users must log in again. Replace any unused activation links with `cluster user invite`."
+        yield "All users must log in again, and every unused activation link is void."
+        yield f"  To replace a link, run `cluster user invite NAME`, or {_RENEW}."
     if result.step_back:
         yield from _describe_step_back(result.step_back)
     if result.gateway:
@@ -166,23 +172,37 @@ def _describe_dropped(dropped: DroppedSummary) -> Iterator[str]:
         )
     if dropped.payouts:
         yield (
-            "warning: the money of these payouts returns to the accounts, although it may already have been handed"
-            " over. Record each again with `cluster account withdraw`, and do not pay it a second time:"
+            "warning: these payouts are discarded, although their money may already have been handed over. Do not"
+            " pay them a second time:"
         )
-    for payout in dropped.payouts:
-        yield f"  {money(payout.amount_minor)} to {payout.payee}, at {format_time(payout.at_us)}"
-    if dropped.settlements:
+        for payout in dropped.payouts:
+            line = f"  {money(payout.amount_minor)} to {payout.payee}, at {format_time(payout.at_us)}"
+            balance_minor = dropped.balances.get(payout.payee)
+            yield line if balance_minor is None else f"{line} (the account will contain {money(balance_minor)})"
         yield (
-            "warning: these settlements are discarded, although the banks may already have paid them. Deduct them"
-            " from the next settlement, and do not pay them a second time:"
+            "  Record each again with `cluster account withdraw`, after `cluster account unfreeze` if the account"
+            " is frozen. If it contains less, withdraw what it contains: its owner has been paid the rest for"
+            " payments or deposits that are discarded too."
         )
+    if dropped.settlements:
+        yield "warning: these settlements are discarded. If the banks have paid them, they must not pay again:"
     for paid in dropped.settlements:
         yield f"  {money(paid.amount_minor)} from {paid.payer} to {paid.payee}, at {format_time(paid.at_us)}"
 
 
 def _describe_step_back(back: StepBack) -> Iterator[str]:
-    if back.windows:
-        yield f"These settlement windows are no longer settled: {', '.join(map(str, back.windows))}."
+    for number in back.unsettled_windows:
+        yield f"Window {number} is no longer settled."
+        yield f"  If the banks have paid, transfer nothing, and run `cluster settlement settle {number}` again."
+    if back.reopened_debts:
+        yield "warning: these debts belong to windows that were closed later, and that are open again:"
+        for debt in back.reopened_debts:
+            amount = format_money(debt.amount_minor, debt.currency)
+            yield f"  window {debt.window}: {amount} from {debt.debtor} to {debt.creditor}"
+        yield (
+            "  The next `cluster settlement close` asks for the remaining debts again. The banks must deduct what"
+            " they have already transferred from those debts."
+        )
     if gone := sorted({*back.removed} - {*back.reserved}):
         yield f"These users were added later, and are removed: {', '.join(gone)}."
         yield "  Add those whom you know with `cluster user add`, or `cluster user import` and a new --links file."

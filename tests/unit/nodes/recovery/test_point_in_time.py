@@ -35,6 +35,7 @@ from nodes.core.registry import (
     stamp,
 )
 from nodes.core.roles import Role, Scope
+from nodes.core.settlement import Debt
 from nodes.core.step_back import Repair
 from nodes.core.validation import format_payment_id
 from nodes.core.webhooks import Endpoint
@@ -184,7 +185,8 @@ def test_a_user_loses_exactly_the_access_that_was_withdrawn_later(site, withdraw
         assert (load_user(nodes, "bob"), load_user(nodes, "mallory")) == (bob, None)
     has_key = any(alice.status_of(key, 1) is KeyStatus.ACTIVE for key in alice.api_keys)
     assert (alice.is_enabled, "alice" in passwords, has_key) == still_valid
-    assert ("alice" in back.locked, Repair.LOGIN in back.repairs) == (not still_valid[0], not still_valid[1])
+    needs_login = bool(back.repairs.keys() & {Repair.LOGIN, Repair.LOGIN_REMOVED})
+    assert ("alice" in back.locked, needs_login) == (not still_valid[0], not still_valid[1])
     assert (passwords["bob"].password_hash, "mallory" in passwords) == ("chosen after the backup", False)
 
 
@@ -219,6 +221,24 @@ def test_nobody_is_locked_for_pairing_a_till_or_accepting_an_invitation(site):
         alice, stall = load_user(nodes, "alice"), load_user(nodes, "bob")
     assert (stall.is_enabled, stall.api_keys, stall.credential_digest) == (True, (), bob.credential_digest)
     assert describe_status(user_to_proto(alice, (), 0, "")) == LINK_EXPIRED, "`user import --renew` invites her"
+
+
+def test_a_repeated_step_back_has_the_same_plan_although_it_voids_an_open_invitation(site):
+    with site.running() as nodes:
+        store_user(nodes, replace(load_user(nodes, "alice"), password_digest=""))
+        store_user(nodes, replace(load_user(nodes, "alice"), activation=Activation("link", 2**62)))
+    with later(site) as nodes:
+        nodes.pay(7)
+    assert site.recover(to_us=MOMENT_US).step_back == site.recover(to_us=MOMENT_US).step_back
+
+
+def test_the_plan_tells_a_window_that_must_be_settled_again_from_one_that_is_open_again(site):
+    with site.running() as nodes:
+        first = close(nodes)
+    with later(site) as nodes:
+        settle(nodes, first), nodes.pay(7), close(nodes)
+    back = site.recover(to_us=MOMENT_US).step_back
+    assert (back.unsettled_windows, back.reopened_debts) == ([1], [Debt(2, "ICICI", "HDFC", 7, "INR")])
 
 
 def test_a_passkey_that_only_confirmed_a_providers_login_does_not_become_a_login(site):
@@ -273,7 +293,13 @@ def test_the_plan_gives_the_sums_and_names_the_payouts_and_settlements_before_it
         store_user(nodes, new_user(declare("mallory"), "", "eve"))
     arguments = [f"--file={site.folder.config}", "--to=1970-01-01T01:00Z"]
     plan = CliRunner().invoke(recover, arguments).stderr
-    for fact in ("1 deposit, ₹5,000.00", "₹400.00 to bob@SBI", "₹0.12 from ICICI to HDFC", "mallory"):
+    for fact in (
+        "1 deposit, ₹5,000.00",
+        "₹400.00 to bob@SBI",
+        "contain ₹10.00",
+        "₹0.12 from ICICI to HDFC",
+        "mallory",
+    ):
         assert fact in plan
     report = CliRunner().invoke(recover, [*arguments, "--yes"], catch_exceptions=False).stdout
     new = [line for line in report.splitlines() if line not in plan and "history ends" not in line]

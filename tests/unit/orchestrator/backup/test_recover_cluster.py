@@ -210,6 +210,21 @@ def test_an_unstarted_recovery_is_replaced_when_a_better_backup_turns_up(site, t
 
 
 @pytest.mark.slow
+def test_a_pruned_log_that_arrives_on_a_new_machine_after_the_recovery_is_never_ignored(site, pruned, tmp_path):
+    (disk, before), new = pruned, Site(tmp_path / "new")
+    new.root.mkdir()
+    new.recover(backup=disk, keys=site.root / "keys", accept_loss=True)
+    shutil.copytree(site.root / "commit-log", new.root / "commit-log", dirs_exist_ok=True)
+    disk.rename(unmounted := disk.with_name("unmounted"))
+    new.assert_refused("--backup", accept_loss=True)
+    unmounted.rename(disk)
+    assert new.recover().losses == []
+    with new.running():
+        pass
+    assert new.contents() == before
+
+
+@pytest.mark.slow
 def test_a_recovery_from_a_backup_alone_warns_first_and_a_repetition_reports_the_same(site, tmp_path):
     def run(site, *options):
         done = CliRunner().invoke(recover, [f"--file={site.folder.config}", *options])
