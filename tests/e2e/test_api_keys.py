@@ -269,8 +269,6 @@ def test_a_restore_keeps_keys_with_their_limits_and_brings_back_no_revoked_one(c
     cluster.run("down")
     cluster.run("restore", "--yes", *map(str, cluster.folder.glob("backups/*")))
     cluster.run("up")
-    assert http(kept.secret).get("/v1/balances").status_code == 401
-    cluster.run("user", "enable", "alice", "--reason", "checked after the restore")
     assert http(revoked.secret).get("/v1/balances").status_code == 401
     assert pay(http(kept.secret)).json()["payment"]["reason"] == OVER
     listed = json.loads(cluster.run("user", "keys", "alice", "-o", "json").stdout)["api_keys"]

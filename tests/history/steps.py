@@ -15,6 +15,7 @@ from interbank.names import payment_id_from_key, transaction_id_from_key
 from interbank.v1 import access_pb2, account_pb2, admin_pb2, api_key_pb2, payment_pb2
 from nodes.core.models import Kind, Reason
 from nodes.security.passwords import hash_password
+from orchestrator.config.paths import ClusterFolder
 from tests.history.cluster import Clients
 from tests.support.http_api import await_payments
 from tests.support.timing import wait_until
@@ -216,6 +217,8 @@ def settle_window(number: int) -> Action:
 
 def back_up(clients: Clients, name: str) -> str:
     clients.cluster.run("backup", path := str(clients.cluster.outside / name))
+    folder = ClusterFolder(clients.cluster.folder)  # Each test chooses its backup, or does without any.
+    folder.backup_directories.unlink(), folder.backup_place.unlink()
     return path
 
 

@@ -160,7 +160,10 @@ def restore_and_compare(cluster, confirmation):
     """Go back to the last backup, and make the repair that the command advises."""
     restored = cluster.report("restore", cluster.results["backup"], confirmation)
     back = restored["step_back"]
-    assert (list(back["locked"]), back["repairs"]) == (["heidi"], {"login": ["dave"], "enrolment": ["judy"]})
+    assert (list(back["locked"]), back["repairs"]) == (
+        ["heidi"],
+        {"login": ["dave"], "enrolment": ["judy"], "mandate": ["alice to shop"]},
+    )
     start_and_resume_own_ledger(cluster)
     cluster.run("user", "passwd", "dave", *BY_EVE, stdin=SECOND_PASSWORD)
     assert_unchanged(cluster, "recovery of the gateway", "use of a backup", "restore of an older backup")
