@@ -17,7 +17,16 @@ from nodes.core.activation import Activation
 from nodes.core.api_keys import ApiKey, KeyStatus
 from nodes.core.limits import UserLimits
 from nodes.core.passkeys import Passkey
-from nodes.core.registry import NO_LIMITS, ROLE_RANKS, Merchant, RegistryChange, User, UserAccount, lock
+from nodes.core.registry import (
+    NO_LIMITS,
+    ROLE_RANKS,
+    Declaration,
+    Merchant,
+    RegistryChange,
+    User,
+    UserAccount,
+    lock,
+)
 from nodes.core.roles import Role, Scope
 
 
@@ -35,6 +44,7 @@ class Repair(StrEnum):
     ENROLMENT = auto()
     IBAN = auto()
     DISPLAY_NAME = auto()
+    MANDATE = auto()
     WEBHOOK_DELETED = auto()
     WEBHOOK_SUSPENDED = auto()
     ACCOUNT_REMOVED = auto()
@@ -92,6 +102,11 @@ def _locked_at_us(then: User, now: User) -> int:
     return min((user.locked_at_us for user in (then, now) if user.is_disabled), default=0)
 
 
+def _declared(then: User, now: User) -> Declaration | None:
+    # A later declaration may be forged so that the next `cluster apply` takes the real file for an edit.
+    return replace(then.declared, is_removed=then.is_removed or now.is_removed) if then.declared else None
+
+
 def _if_unchanged(name: str) -> Callable[[User, User], Any]:
     return lambda then, now: getattr(then, name) if getattr(then, name) == getattr(now, name) else ""
 
@@ -114,11 +129,10 @@ _USER_RULES: Mapping[str, Callable[[User, User], Any]] = {
     "is_unenrolled": lambda then, now: (
         then.is_unenrolled or now.is_unenrolled or bool(then.enrolled_by and then.identity != now.identity)
     ),
-    "is_disabled": lambda then, now: then.is_disabled or now.is_disabled,
+    "is_disabled": lambda then, now: then.is_disabled or now.is_disabled or (now.is_removed and not then.declared),
     "locked_at_us": _locked_at_us,
     "secured_at_us": lambda then, now: max(then.secured_at_us, now.secured_at_us),
-    # The last declaration keeps `cluster apply` from writing a password of users.json a second time.
-    "declared": lambda then, now: then.declared if then.is_removed else now.declared,
+    "declared": _declared,
     "limits": _limits,
     "accounts": _accounts,
     "merchant": _merchant,
@@ -141,12 +155,12 @@ def take_user_back(then: User, now: User, now_us: int) -> User:
     return user
 
 
-def reserve_name(now: User, now_us: int) -> User:
+def reserve_name(now: User, declared: Declaration | None, now_us: int) -> User:
     """Return a record without any access for a user who was added later, and whom users.json would add again.
 
     Without such a record, the next start would give the user the file's role and password.
     """
-    blank = User(now.name, Role.CUSTOMER, "", "", limits=now.limits)
+    blank = User(now.name, Role.CUSTOMER, "", "", limits=now.limits, declared=declared)
     return take_user_back(blank, replace(now, role=Role.CUSTOMER), now_us)
 
 

@@ -26,7 +26,7 @@ from nodes.core.kinds import CUSTOMER_TRANSFERS, FOLLOWUPS, GATEWAY_ONLY, MANDAT
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, new_gateway_id
 from nodes.core.process_names import GATEWAY
 from nodes.core.records import RECORDS_PAGE, LogPosition
-from nodes.core.registry import DeclaredUser, RegistryChange, User, digest_password, lock, stamp
+from nodes.core.registry import DeclaredUser, RegistryChange, User, declaration_of, digest_password, lock, stamp
 from nodes.core.replay import RecoveryError
 from nodes.core.settlement import Debt
 from nodes.core.step_back import Repair, list_repairs, reserve_name, take_settings_back, take_user_back
@@ -80,10 +80,14 @@ class StepBack(Struct, kw_only=True):
     locked: dict[str, str] = {}
     """Maps each user who was enabled at one of the two times, and is now disabled or locked, to the cause."""
     repairs: dict[Repair, list[str]] = {}
-    """The users or accounts (``user@BANK``) that need each repair, in ascending order."""
+    """The sorted users, accounts (``user@BANK``) or mandates (``payer to payee``) that need each repair."""
     reopened: dict[str, int] = {}
     """The opening balance, in minor units, of each account that the next start will ask a bank to open again."""
     currency: str = ""
+    unretired: list[str] = []
+    """The banks that were retired later, and that return because cluster.yaml lists them as members."""
+    known_until_us: int | None = None
+    """The Unix time at which the discarded history ends, if it may have lost later withdrawals."""
     has_other_settings: bool = False
     """Whether the settings from cluster.yaml differed between the two times."""
 
@@ -166,7 +170,7 @@ async def step_back(
     blocked = await _repeat_withdrawals(store, latest, end.last_sequence, result)
     await _take_users_back(store, latest, blocked, order, result)
     await _copy_user_tables(store, latest, at_us, result)
-    await _take_settings_back(store, latest, order.actor, result)
+    await _take_settings_back(store, latest, banks, order.actor, result)
     await end_sessions(store, order.actor)
     result.repairs = {repair: sorted({*result.repairs[repair]}) for repair in Repair if repair in result.repairs}
     await record_truncation(store, latest, order.ordered_at_us, result.ends_at_us)
@@ -245,6 +249,8 @@ async def _append(store: GatewayStore, withdrawals: Collection[Decision], result
         elif transaction.kind is Kind.CLOSE:  # Only an empty account can be closed, and its money may be back.
             payment_id = new_gateway_id(transaction.key, withdrawal.decided_at_us)
             transaction = replace(transaction, kind=Kind.FREEZE, payment_id=payment_id)
+        if transaction.kind is Kind.REVOCATION:
+            result.note(Repair.MANDATE, f"{transaction.payer} to {transaction.payee}")
         decisions.append(replace(withdrawal, sequence=sequence, epoch=epoch, transaction=transaction))
     hash_chain.append(decisions, time.time_ns() // 1000)
     await store.commit(GatewayChanges(decisions, chain=hash_chain.take_changes()))
@@ -262,22 +268,33 @@ async def _take_users_back(
     async for users in page_users(latest):
         earlier, changed = await store.registry.load_users([user.name for user in users]), []
         for now in users:
+            entry = entries.get(now.name)
             if then := earlier.get(now.name):
                 kept = take_user_back(then, now, now_us)
+                kept = await _remember_withdrawn_password(latest, kept, now, entry) if entry else kept
             else:
                 result.removed.append(now.name)
-                if not (now.name in entries or (now.declared and not order.has_current_users_file)):
+                if not (entry or (now.declared and not order.has_current_users_file)):
                     continue
                 result.reserved.append(now.name)
-                kept = reserve_name(now, now_us)
+                kept = reserve_name(now, declaration_of(entry) if entry else now.declared, now_us)
             if now.name in blocked and kept.is_enabled:
                 kept = lock(kept, now_us)
             if kept != then:
                 changed.append(kept := stamp(then or kept, kept, order.actor, now_us))
-            _note_user(then, now, kept, entries.get(now.name), result)
+            _note_user(then, now, kept, entry, result)
         if changed:
             change = RegistryChange(0, order.actor, "went back in time", now_us)
             await store_registry_change(store, hash_chain, change, changed)
+
+
+async def _remember_withdrawn_password(latest: GatewayStore, kept: User, now: User, entry: DeclaredUser) -> User:
+    """Keep `cluster apply` from writing a password of users.json again that was applied and replaced later."""
+    digest = declaration_of(entry).password_digest
+    if kept.declared and digest not in ("", kept.declared.password_digest, now.password_digest):
+        is_withdrawn = digest in await latest.registry.password_digests(now.name)
+        return replace(kept, declared=replace(kept.declared, password_digest=digest)) if is_withdrawn else kept
+    return kept
 
 
 def _note_user(then: User | None, now: User, kept: User, entry: DeclaredUser | None, result: StepBack) -> None:
@@ -327,9 +344,9 @@ async def _copy_user_tables(store: GatewayStore, latest: GatewayStore, at_us: in
 
 def _erase_later_names(rows: Iterable[DisplayName], at_us: int, result: StepBack) -> Iterable[DisplayName]:
     for row in rows:
-        if not row.text or row.set_at_us <= at_us:
+        if row.set_at_us <= at_us:
             yield row
-        elif row.user not in result.reserved:  # Without any row, a user gets the name in users.json again.
+        elif not (row.text and row.user in result.reserved):  # Without a row, users.json sets the name again.
             result.note(Repair.DISPLAY_NAME, row.user)
             yield replace(row, text="", set_at_us=row.set_at_us + 1)
 
@@ -354,17 +371,25 @@ def _take_endpoint_back(
 # -- settings -------------------------------------------------------------------
 
 
-async def _take_settings_back(store: GatewayStore, latest: GatewayStore, actor: str, result: StepBack) -> None:
+async def _take_settings_back(
+    store: GatewayStore, latest: GatewayStore, members: Sequence[str], actor: str, result: StepBack
+) -> None:
     then, now = await store.registry.newest_banks(), await latest.registry.newest_banks()
     result.currency = now.currency if now else ""
     if then is None or now is None or now == then:
         return
     result.has_other_settings, state = True, await begin_epoch(store, timeout_ms=0)
+    # No command can repair a retirement, so a thief could otherwise destroy a bank, or make going back impossible.
+    listed = [bank for bank in then.banks or () if bank.name in now.retired and bank.name in members]
+    result.unretired = [bank.name for bank in listed]
+    retired = tuple(bank for bank in now.retired if bank not in result.unretired)
+    now = replace(now, banks=(*(now.banks or ()), *listed), retired=retired)
     for bank in set(now.retired).difference(then.retired):
         if await find_obligations(lambda function: asyncio.ensure_future(function(state)), bank):
             raise RecoveryError(
                 f"nothing was changed, because {bank} has since been retired, but had unsettled debts or open"
-                " authorizations at that time: choose a time after its last settlement"
+                " authorizations at that time: to undo the retirement, move it from `retired_banks` to `banks`"
+                " in cluster.yaml"
             )
     settings = replace(take_settings_back(then, now), actor=actor, reason="went back in time", at_us=now.at_us)
     await store_registry_change(store, state.chain, settings)

@@ -26,7 +26,7 @@ from nodes.bank_history.dropped import DroppedPosting, dropped_path, postings_of
 from nodes.bank_history.reader import BankHistory
 from nodes.core.hash_chain import ChainHead, ChainPage
 from nodes.core.ledger import LedgerChanges
-from nodes.core.models import IdempotencyKey
+from nodes.core.models import IdempotencyKey, Kind
 from nodes.core.process_names import GATEWAY
 from nodes.core.records import RECORDS_LOST, LogPosition
 from nodes.core.registry import RegistryChange
@@ -384,6 +384,8 @@ class _Attempt:
                 at_us = backup.manifest.created_at_us if to_us == END_OF_BACKUP else to_us
                 self._result.step_back = await point_in_time.step_back(store, latest, self._banks, at_us, order)
                 repeated = await store.read_decisions(end.last_sequence, (await store.chain_head()).last_sequence)
+        if (history := self._result.gateway) and (history.losses or not order.heads.are_in_place):
+            self._result.step_back.known_until_us = history.ends_at_us
         self._result.gateway = None
         self._dropped.append(partial(_read_postings, source, end, {found.transaction.key for found in repeated}))
         self._result.dropped.add(self._dropped[-1](), are_grouped=True)
@@ -607,7 +609,8 @@ class _Attempt:
 def _read_postings(gateway: Database, after: ChainHead, kept: set[IdempotencyKey]) -> Iterator[DroppedPosting]:
     with gateway.read_gateway(after) as records:
         for decision in chain.from_iterable(records.decisions()):
-            if decision.transaction.key not in kept:
+            # The gateway tells the banks again of each revocation that is kept.
+            if decision.transaction.key not in kept and decision.transaction.kind is not Kind.TERMINATION:
                 yield from postings_of_decision(decision)
 
 

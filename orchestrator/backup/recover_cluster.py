@@ -186,10 +186,10 @@ def _require_current_settings(
             f"the surviving history ends before the retirement of {names}: move {names} from `retired_banks` to"
             f" `banks` in {config.folder.config_name}, repeat this command, and then run `cluster retire` again"
         )
-    if names := ", ".join(bank for bank in applied.retired if bank in config.banks):
+    if names := ", ".join(bank for bank in recovered.retired if bank in config.banks):
         raise CommandError(
             f"{config.folder.config_name} is older than the retirement of {names}: write `retired_banks:"
-            f" [{', '.join(applied.retired)}]` into it, and repeat this command"
+            f" [{', '.join(recovered.retired)}]` into it, and repeat this command"
         )
     if not is_from_backup and _edited_at_us(config.folder.config) >= applied.at_us:
         return
@@ -198,7 +198,7 @@ def _require_current_settings(
     listed |= {f"the login provider {oidc.issuer} of {name}" for name, oidc in providers.items() if oidc}
     # What was admitted only in a discarded history may be a thief's, so nobody is told to add it.
     edits = [f"add {item}" for item in sorted(_list_admitted(recovered) - listed)]
-    edits += [f"remove {item}" for item in sorted(listed - _list_admitted(applied))]
+    edits += [f"remove {item}" for item in sorted(listed - _list_admitted(applied) - _list_admitted(recovered))]
     if applied.second_approver and config.second_approver is False:
         edits.append("set `second_approver: true`")
     if edits:

@@ -15,6 +15,10 @@ from nodes.recovery.survey import State
 from orchestrator.output.formats import pluralize
 
 _NAMES_SHOWN = 20
+_REVOKE_AGAIN = (
+    "Any access that was revoked after the last surviving record, such as a password, a passkey or an API key, is"
+    " valid again. Revoke it again, and revoke any certificate before the start."
+)
 _RENEW = "`cluster user import FILE --renew --links NEW_FILE` for the members in a file"
 _REPAIRS = {
     Repair.LOGIN: (
@@ -49,8 +53,12 @@ _REPAIRS = {
         "Run `cluster apply` to set them",
     ),
     Repair.DISPLAY_NAME: (
-        "These users lose a display name that was set later",
+        "These users have no display name, because it was set or erased later",
         "Run `cluster user set NAME --display-name TEXT`",
+    ),
+    Repair.MANDATE: (
+        "These mandates were revoked later, and stay revoked",
+        "If the payer did not want that, the merchant must ask for a new mandate",
     ),
     Repair.WEBHOOK_DELETED: (
         "These users lose a webhook endpoint that was created or changed later, and are not notified",
@@ -223,16 +231,18 @@ def _describe_step_back(back: StepBack) -> Iterator[str]:
         problem, remedy = _REPAIRS[repair]
         yield f"{problem}: {', '.join(names)}."
         yield f"  {remedy}."
+    if back.unretired:
+        yield f"warning: these banks were retired later, but return as members: {', '.join(back.unretired)}."
+        yield "  To keep one retired, list it under `retired_banks` in cluster.yaml, and repeat this command."
+    if back.known_until_us is not None:
+        yield f"warning: the surviving records end at {format_time(back.known_until_us)}. {_REVOKE_AGAIN}"
     if back.has_other_settings:
         yield "The banks, caps, login providers or second approver changed later, and the stricter ones remain."
         yield "  `cluster up` or `cluster apply --add-only` puts cluster.yaml into force, so check that file."
 
 
 def _describe_history(history: GatewayRecoveryResult) -> Iterator[str]:
-    yield (
-        "Any access that was revoked after the end of this history, such as a password, a passkey or an API key,"
-        " is valid again. Revoke it again, and revoke any certificate before the start."
-    )
+    yield _REVOKE_AGAIN
     if history.losses:
         yield "Tell the banks and merchants when the history ends. A payment that left no record is not listed."
     if history.committed:

@@ -37,6 +37,7 @@ from nodes.core.registry import (
 from nodes.core.roles import Role, Scope
 from nodes.core.settlement import Debt
 from nodes.core.step_back import Repair
+from nodes.core.user_plan import plan_overwrite
 from nodes.core.validation import format_payment_id
 from nodes.core.webhooks import Endpoint
 from nodes.gateway.codecs.admin import user_to_proto
@@ -352,6 +353,40 @@ def test_a_retired_bank_stays_retired_unless_that_would_strand_a_debt(site):
         assert site.recover(**options).recovered == ["gateway", "HDFC", "ICICI"]
         with open_store(site.paths["gateway"]) as store:
             assert run_without_loop(store.registry.newest_banks()).retired == ("SBI",)
+
+
+def test_a_thief_cannot_prevent_a_step_back_by_retiring_a_bank(site):
+    with later(site) as nodes:
+        settle(nodes, close(nodes))
+        record_retirement(nodes.gateway.store, "SBI", 2**61, nodes.gateway.chain)
+    assert site.recover(to_us=MOMENT_US).step_back.unretired == ["SBI"]
+    site.pay()
+    assert site.contents()["SBI"]["alice"] == site.before["SBI"]["alice"] - 5
+
+
+@pytest.mark.parametrize("is_file_edited", [False, True], ids=["a forged declaration", "a later edit"])
+def test_the_next_apply_does_not_bring_back_a_replaced_password(site, monkeypatch, is_file_edited):
+    first = declare("gina")
+    entry, other = (
+        declare("gina", password="edited") if is_file_edited else first,
+        declare("gina", password="edited"),
+    )
+    monkeypatch.setattr("orchestrator.backup.recover_cluster.read_users", lambda _: [entry])
+    with site.running() as nodes:
+        store_user(nodes, import_user(first, "eve")), store_user(nodes, load_user(nodes, "gina"), "her own")
+    with later(site) as nodes:
+        store_user(nodes, plan_overwrite(load_user(nodes, "gina"), other, (), "eve", "INR"))
+        store_user(nodes, secure(load_user(nodes, "gina"), 5))
+    site.recover(to_us=MOMENT_US)
+    with site.running() as nodes:
+        assert plan_overwrite(load_user(nodes, "gina"), entry, (), "eve", "INR").password_digest == ""
+
+
+@pytest.mark.usefixtures("paid")
+def test_a_step_back_says_if_later_withdrawals_may_be_unknown(site):
+    assert site.recover(to_us=MOMENT_US, dry_run=True).step_back.known_until_us is None
+    site.suffer(gateway="lost"), site.lose("logs")
+    assert site.recover(to_us=MOMENT_US, accept_loss=True).step_back.known_until_us > MOMENT_US
 
 
 def test_a_bank_that_joined_later_gets_an_empty_ledger_and_must_be_admitted_again(site):

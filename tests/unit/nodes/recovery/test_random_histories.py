@@ -159,7 +159,9 @@ def test_a_step_back_to_each_moment_lists_the_later_commits_and_can_be_undone(si
     for to_us in (decision.decided_at_us for decision in decisions if decision.decided_at_us > START_US):
         kept, listed = read_commits(site, to_us), read_dropped(site.recover(to_us=to_us), ["payment_id"])
         found = read_commits(site)
-        assert set(chain(*listed)) == truth.keys() - found.keys()
+        assert set(chain(*listed)) == {
+            key for key in truth.keys() - found.keys() if truth[key][0] is not Kind.TERMINATION
+        }
         assert {key: terms for key, terms in found.items() if key in kept} == kept
         assert {found[key][0] for key in found.keys() - kept.keys()} <= {Kind.VOID, Kind.FREEZE}
         site.recover()
