@@ -8,6 +8,7 @@ import asyncio
 import dataclasses
 import os
 import re
+import time
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC
 from functools import partial
@@ -78,7 +79,8 @@ def change(function):
 class Campus:
     def __init__(self, site, random, monkeypatch):
         self.site, self.random, self.numbers = site, random, count()
-        self.now_us, self.monotonic = 1_600_000_000_000_000, Clock()
+        self.now_us, self.monotonic = time.time_ns() // 1000, Clock()
+        monkeypatch.setattr(time, "time_ns", lambda: self.tick() * 1000)
         monkeypatch.setattr(clock, "now_us", self.tick)
         monkeypatch.setattr(clock, "now_s", lambda: self.tick() / 1e6)
         monkeypatch.setattr("nodes.gateway.codecs.admin.validate_password_hash", lambda _: None)
@@ -323,7 +325,7 @@ def is_customer(user):
 setting(lambda campus, name: {"password_hash": campus.new_hash(name), "remove_passkeys": True})
 setting(lambda campus, _: {"role": campus.random.choice([*Role])})
 setting(lambda *_: {"is_disabled": True})
-setting(lambda *_: {"is_disabled": False}, lambda user: not user.is_enabled)
+setting(lambda *_: {"is_disabled": False}, lambda user: user.is_disabled and not user.is_unenrolled)
 setting(lambda campus, _: {"limits": {"per_payment_minor": campus.random.choice(AMOUNTS)}})
 setting(lambda campus, _: {"limits": {"per_day_minor": campus.random.choice(AMOUNTS)}})
 setting(lambda *_: {"remove_per_payment_limit": True, "remove_per_day_limit": True}, lambda user: user.limits)
@@ -363,6 +365,7 @@ async def invite_user(campus):
 
 
 @change
+@change
 async def apply_settings(campus):
     random = campus.random
     banks = {name: Bank(name, net_debit_cap_minor=random.choice([None, *AMOUNTS])) for name in BANKS}
@@ -374,7 +377,7 @@ async def apply_settings(campus):
         }
         for name in ("HDFC", "staff")
     ]
-    request = banks_request(banks, providers=providers, second_approver=random.random() < 0.5)
+    request = banks_request(banks, providers=providers, second_approver=not campus.node.registry.second_approver)
     await campus.node.call("ApplyBanks", request)
 
 
@@ -453,10 +456,9 @@ async def pair_till(campus):
 
 @change
 async def revoke_key(campus):
-    for user in campus.random.sample(campus.users, len(campus.users)):
-        for key in user.api_keys[:1]:
+    for user in campus.users:
+        for key in user.api_keys[-1:]:
             await campus.api.call(OPERATOR, "RevokeUserApiKey", user=user.name, id=key.id, **WHY)
-            return
 
 
 @change
@@ -527,6 +529,18 @@ async def begin(campus):
     await apply_settings(campus)
 
 
+async def equip(campus):
+    """Give the busiest users something to lose."""
+    for user in (user for user in campus.users if user.name in ("alice", "bob")):
+        if not ([login async for login in campus.try_logins(user.name)] and is_customer(user)):
+            fields = {"role": Role.CUSTOMER, "subject": "", "is_disabled": False, "remove_passkeys": True}
+            await campus.node.change(user.name, password_hash=campus.new_hash(user.name), **fields)
+        await campus.node.change(user.name, merchant={"name": user.name, "origins": ORIGINS})
+    for step in (create_key, change_endpoint):
+        campus.users = await campus.node.store.registry.read_users("", 999)
+        await step(campus)
+
+
 async def start_again(campus):
     await campus.node.call("ApplyUsers", users_request(campus.file.values(), mode=admin_pb2.APPLY_MODE_ADD))
 
@@ -543,26 +557,36 @@ def test_the_histories_change_every_field_of_a_user_that_allows_something(site, 
     assert changed | ALLOWS_NOTHING == set(User.__struct_fields__)
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("HISTORIES", "6"))))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("HISTORIES", "2"))))
 def test_nobody_can_do_anything_that_they_could_not_do_both_at_that_moment_and_at_the_end(site, monkeypatch, seed):
     campus = Campus(site, random := Random(seed), monkeypatch)
-    steps = [*random.sample(CHANGES, len(CHANGES)), *random.sample(CHANGES, len(CHANGES))]
-    moment = random.randrange(len(steps) // 4, len(steps))
-    for step in (begin, *steps[:moment]):
+    for step in (begin, *random.sample(CHANGES, len(CHANGES))):
         campus.make(step)
-    then, to_us = asyncio.run(campus.rights()), campus.tick()
-    for step in steps[moment:]:
-        campus.make(step)
-    at_the_end = asyncio.run(campus.rights())
-    site.folder.config.touch()
+    # In a long discarded history, one change of a password would hide whatever else survives. So the history goes
+    # back many times, until every kind of change has been discarded.
+    remaining = random.sample(CHANGES, len(CHANGES))
+    while remaining:
+        for step in (equip, *random.sample(CHANGES, 2)):
+            campus.make(step)
+        then, to_us = asyncio.run(campus.rights()), campus.tick()
+        campus.make(lambda _, nodes: nodes.pay(1))
+        for _ in range(min(len(remaining), random.randint(1, 8))):
+            campus.make(remaining.pop())
+        go_back(campus, to_us, then, asyncio.run(campus.rights()))
 
+
+def go_back(campus, to_us, then, at_the_end):
+    site = campus.site
+    os.utime(site.folder.config, ns=(time.time_ns(),) * 2)
     plans = []
     back = site.recover(to_us=to_us, accept_loss=True, confirm=plans.append).step_back
     afterwards = asyncio.run(campus.rights())
     assert afterwards <= then & at_the_end
     words = set(re.findall(r"\w+", " ".join(describe_plan(plans[0]))))
-    lost = {name for name, right, *_ in at_the_end - afterwards if right != "activate"} - {""}
-    assert lost <= words, "the plan names everybody who loses something"
+    unlisted = [
+        right for right in at_the_end - afterwards if right[0] not in {"", *words} and right[1] != "activate"
+    ]
+    assert unlisted == [], "the plan names everybody who loses something"
 
     campus.make(start_again)
     gained = asyncio.run(campus.rights()) - afterwards
