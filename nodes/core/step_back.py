@@ -161,7 +161,7 @@ def reserve_name(now: User, declared: Declaration | None, now_us: int) -> User:
     Without such a record, the next start would give the user the file's role and password.
     """
     blank = User(now.name, Role.CUSTOMER, "", "", limits=now.limits, declared=declared)
-    return take_user_back(blank, replace(now, role=Role.CUSTOMER), now_us)
+    return take_user_back(blank, now, now_us)
 
 
 def _has_login(user: User) -> bool:

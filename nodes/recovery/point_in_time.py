@@ -28,6 +28,7 @@ from nodes.core.process_names import GATEWAY
 from nodes.core.records import RECORDS_PAGE, LogPosition
 from nodes.core.registry import DeclaredUser, RegistryChange, User, declaration_of, digest_password, lock, stamp
 from nodes.core.replay import RecoveryError
+from nodes.core.roles import Role
 from nodes.core.settlement import Debt
 from nodes.core.step_back import Repair, list_repairs, reserve_name, take_settings_back, take_user_back
 from nodes.core.webhooks import Endpoint
@@ -213,10 +214,7 @@ async def _repeat_withdrawals(store: GatewayStore, latest: GatewayStore, after: 
                 continue
             result.payments += transaction.kind in CUSTOMER_TRANSFERS
             if transaction.kind in STATUS_CHANGES:
-                account = f"{transaction.payer}@{transaction.payer_bank}"
-                if account not in statuses and account not in opened and transaction.kind is Kind.UNFREEZE:
-                    result.note(Repair.ACCOUNT_FROZEN, account)
-                statuses[account] = decision
+                statuses[f"{transaction.payer}@{transaction.payer_bank}"] = decision
             elif transaction.kind is Kind.OPEN:
                 opened.add(f"{transaction.payee}@{transaction.payee_bank}")
             elif transaction.kind in _ENDINGS and transaction.reference:
@@ -229,11 +227,22 @@ async def _repeat_withdrawals(store: GatewayStore, latest: GatewayStore, after: 
     blocked = {
         account: found for account, found in statuses.items() if found.transaction.kind is not Kind.UNFREEZE
     }
-    for account in blocked.keys() - opened:
-        is_closed = blocked[account].transaction.kind is Kind.CLOSE
-        result.note(Repair.ACCOUNT_CLOSED if is_closed else Repair.ACCOUNT_FROZEN, account)
+    for account in statuses.keys() - opened:
+        if account in blocked or await _is_frozen(store, *account.split("@")):
+            is_closed = statuses[account].transaction.kind is Kind.CLOSE
+            result.note(Repair.ACCOUNT_CLOSED if is_closed else Repair.ACCOUNT_FROZEN, account)
     await _append(store, [found for account, found in blocked.items() if account not in opened], result)
     return {blocked[account].transaction.payer for account in blocked.keys() & opened}
+
+
+async def _is_frozen(store: GatewayStore, user: str, bank: str) -> bool:
+    before = (await store.chain_head()).last_sequence + 1
+    while page := await store.history(user, before, RECORDS_PAGE):
+        for transaction in (decision.transaction for decision in page if decision.is_committed):
+            if transaction.kind in STATUS_CHANGES and transaction.payer_bank == bank:
+                return transaction.kind is Kind.FREEZE
+        before = page[-1].sequence
+    return False
 
 
 async def _append(store: GatewayStore, withdrawals: Collection[Decision], result: StepBack) -> None:
@@ -299,7 +308,7 @@ async def _remember_withdrawn_password(latest: GatewayStore, kept: User, now: Us
 
 def _note_user(then: User | None, now: User, kept: User, entry: DeclaredUser | None, result: StepBack) -> None:
     if not (kept.is_enabled or kept.is_unenrolled) and (now.is_enabled or (then and then.is_enabled)):
-        result.locked[now.name] = _explain_lock(then or now, now)
+        result.locked[now.name] = _explain_lock(then, now)
     for repair in list_repairs(then, now, kept, time.time_ns() // 1000) if then else ():
         result.note(repair, now.name)
     for account in now.accounts:
@@ -311,12 +320,13 @@ def _note_user(then: User | None, now: User, kept: User, entry: DeclaredUser | N
             result.note(Repair.ACCOUNT_REMOVED, f"{now.name}@{account.bank}")
 
 
-def _explain_lock(then: User, now: User) -> str:
-    if not then.is_enabled:
+def _explain_lock(then: User | None, now: User) -> str:
+    if then and not then.is_enabled:
         return "enabled only later"
     if not now.is_enabled:
-        return "removed from users.json later" if now.is_removed else "disabled later"
-    return "role changed later" if then.role != now.role else "a later account was frozen or closed"
+        return "disabled later" if now.is_disabled else "removed from users.json later"
+    is_same_role = now.role is (then.role if then else Role.CUSTOMER)
+    return "a later account was frozen or closed" if is_same_role else "given another role later"
 
 
 async def _copy_user_tables(store: GatewayStore, latest: GatewayStore, at_us: int, result: StepBack) -> None:

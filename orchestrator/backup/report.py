@@ -201,7 +201,8 @@ def _describe_dropped(dropped: DroppedSummary) -> Iterator[str]:
 def _describe_step_back(back: StepBack) -> Iterator[str]:
     for number in back.unsettled_windows:
         yield f"Window {number} is no longer settled."
-        yield f"  If the banks have paid, transfer nothing, and run `cluster settlement settle {number}` again."
+        command = f"cluster settlement settle {number} --reference TEXT"
+        yield f"  If the banks have paid, transfer nothing, and run `{command}` again."
     if back.reopened_debts:
         yield "warning: these debts belong to windows that were closed later, and that are open again:"
         for debt in back.reopened_debts:
@@ -226,13 +227,14 @@ def _describe_step_back(back: StepBack) -> Iterator[str]:
     if back.locked:
         users = ", ".join(f"{user} ({cause})" for user, cause in back.locked.items())
         yield f"These users are locked or disabled: {users}."
-        yield "  To let one in, run `cluster user enable NAME`, or `cluster apply` if users.json lists the user."
+        yield "  To let one in, run `cluster user enable NAME`. `cluster apply` undoes a mere removal."
     for repair, names in back.repairs.items():
         problem, remedy = _REPAIRS[repair]
         yield f"{problem}: {', '.join(names)}."
         yield f"  {remedy}."
     if back.unretired:
         yield f"warning: these banks were retired later, but return as members: {', '.join(back.unretired)}."
+        yield "  If `cluster retire` has revoked a bank's certificate, run `cluster certs rotate BANK` first."
         yield "  To keep one retired, list it under `retired_banks` in cluster.yaml, and repeat this command."
     if back.known_until_us is not None:
         yield f"warning: the surviving records end at {format_time(back.known_until_us)}. {_REVOKE_AGAIN}"
