@@ -461,22 +461,30 @@ async def revoke_key(campus):
             await campus.api.call(OPERATOR, "RevokeUserApiKey", user=user.name, id=key.id, **WHY)
 
 
-@change
-@change
-async def change_endpoint(campus):
-    name = campus.pick_active(is_customer)
+async def change_endpoint(campus, name, words):
     own = [endpoint.id for endpoint in await campus.node.store.tables.endpoints.of_user(name)]
-    words = campus.random.choice(["url", "rotate_secret", "enable", "disable", "delete"]) if own else "create"
     for session, _ in [login async for login in campus.try_logins(name)][-1:]:
         set_caller(session), current_call.set(Mock(peer=Mock(valid_from=1)))
         feed = FeedService(Mock(), campus.node.engine, Mock(), UTC, campus.node.registry)
         request = webhook_pb2.AuthorizeEndpointChangeRequest(
-            endpoint_id=own[0] if own else campus.unique("we_"),
+            endpoint_id=own[-1] if own and words != "create" else f"we_{next(campus.numbers):06}",
             change=words,
             values={"url": campus.unique("https://shop.example/"), "secret": campus.unique("secret")},
             cursor=(await feed.ListEvents(feed_pb2.ListEventsRequest(after="now"), None)).cursor,
         )
-        await campus.webhooks.AuthorizeEndpointChange(request, None)
+        with suppress(RpcError):
+            await campus.webhooks.AuthorizeEndpointChange(request, None)
+
+
+def endpoint_change(words):
+    @change
+    async def change_endpoints(campus):
+        for name in ("alice", "bob"):
+            await change_endpoint(campus, name, words)
+
+
+for words in ("create", "url", "rotate_secret", "enable", "disable", "delete"):
+    endpoint_change(words)
 
 
 # -- transactions ---------------------------------------------------------------
@@ -536,9 +544,10 @@ async def equip(campus):
             fields = {"role": Role.CUSTOMER, "subject": "", "is_disabled": False, "remove_passkeys": True}
             await campus.node.change(user.name, password_hash=campus.new_hash(user.name), **fields)
         await campus.node.change(user.name, merchant={"name": user.name, "origins": ORIGINS})
-    for step in (create_key, change_endpoint):
-        campus.users = await campus.node.store.registry.read_users("", 999)
-        await step(campus)
+        for words in ("delete", "create"):
+            await change_endpoint(campus, user.name, words)
+    campus.users = await campus.node.store.registry.read_users("", 999)
+    await create_key(campus)
 
 
 async def start_again(campus):
