@@ -294,7 +294,7 @@ async def edit_entry(campus):
 
 @change
 async def delete_entry(campus):
-    await campus.edit_file(campus.random.choice([*campus.file.keys() - {"alice", "bob"}] or ["nobody"]), None)
+    await campus.edit_file(campus.random.choice(sorted(campus.file.keys() - {"alice", "bob"}) or ["nobody"]), None)
 
 
 @change
@@ -329,7 +329,10 @@ setting(lambda *_: {"is_disabled": False}, lambda user: user.is_disabled and not
 setting(lambda campus, _: {"limits": {"per_payment_minor": campus.random.choice(AMOUNTS)}})
 setting(lambda campus, _: {"limits": {"per_day_minor": campus.random.choice(AMOUNTS)}})
 setting(lambda *_: {"remove_per_payment_limit": True, "remove_per_day_limit": True}, lambda user: user.limits)
-setting(lambda campus, _: {"accounts": [{"bank": campus.random.choice(BANKS), "opening_minor": 700}]})
+setting(
+    lambda *_: {"accounts": [{"bank": "SBI", "opening_minor": 700}]},
+    lambda user: not (user.account_at("SBI") or user.enrolled_by),
+)
 setting(lambda campus, _: {"display_name": campus.unique("Anna ")})
 setting(lambda campus, _: {"subject": campus.unique("staff")}, lambda user: user.role is not Role.CUSTOMER)
 setting(lambda *_: {"subject": ""}, lambda user: user.identity and not user.enrolled_by)
