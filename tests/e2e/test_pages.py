@@ -1834,9 +1834,18 @@ def test_the_second_page_of_a_list_continues_the_first(visit, monkeypatch, modul
     assert [first.texts(cells), first.follow("[rel=next], [href*='after=']").texts(cells)] == [rows[:2], rows[2:4]]
 
 
+def test_the_settlement_screen_of_a_single_bank_shows_only_its_windows(cluster, visit, monkeypatch):
+    eve = visit("eve")
+    assert len(eve.get("/settlement").texts("main h2")) == 3
+    monkeypatch.setitem(vars(cluster.options), "banks", ("HDFC",))
+    assert eve.get("/settlement").texts("main h2") == ["Windows"]
+    assert eve.get("/settlement/live").select("[aria-label=Positions]"), "a bank has joined since the start"
+
+
 def test_a_window_is_closed_once_and_is_reported_as_settled_only_if_no_debt_remains(cluster, visit):
     dave = visit("dave")
-    dave.get("/settlement").form("/close").submit().follow().form("/settle", reference="earlier tests").submit()
+    dave.get("/settlement").form("/close").submit()
+    cluster.run("settlement", "settle", "1", "--reference", "earlier tests")
     cluster.alice.pay("alice@ICICI", "bob@HDFC", "4", "INR")
     assert dave.get("/settlement/live").texts("[aria-label=Positions] td.number") == ["+₹4.00", "-₹4.00"]
     with cluster.gateway.intercepting(
@@ -1862,6 +1871,11 @@ def test_a_window_is_closed_once_and_is_reported_as_settled_only_if_no_debt_rema
     assert dave.get("/settlement").texts("tbody .badge") == ["open", "settled", "settled"]
     for path in ("/settlement", "/settlement/live"):
         assert dave.get(path, before=2).texts("tbody .badge") == ["settled"]
+    assert page.texts(".badge.amber") == ["closed"]
+    without_debts = dave.get("/settlement").form("/close").submit().follow()
+    assert without_debts.texts("main .badge") == ["closed"]
+    assert not without_debts.select(".badge.amber, [hx-post$=settle]")
+    assert not dave.get("/settlement").select(".badge.amber")
 
 
 @pytest.mark.slow

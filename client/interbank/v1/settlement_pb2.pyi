@@ -37,18 +37,18 @@ class _WindowStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._En
     WINDOW_STATE_OPEN: _WindowState.ValueType  # 1
     """The window is the current one, and receives every new decision."""
     WINDOW_STATE_CLOSED: _WindowState.ValueType  # 2
-    """The window receives no more decisions, and its debts are fixed but have not all been settled."""
+    """The window receives no more decisions, and its debts, if any, are fixed but have not all been settled."""
     WINDOW_STATE_SETTLED: _WindowState.ValueType  # 3
     """An operator has confirmed that all of the window's debts were paid."""
 
 class WindowState(_WindowState, metaclass=_WindowStateEnumTypeWrapper):
-    """The state of a settlement window. A window is first open, then closed, and finally settled."""
+    """The state of a settlement window. A window is first open, then closed, and finally settled if it has debts."""
 
 WINDOW_STATE_UNSPECIFIED: WindowState.ValueType  # 0
 WINDOW_STATE_OPEN: WindowState.ValueType  # 1
 """The window is the current one, and receives every new decision."""
 WINDOW_STATE_CLOSED: WindowState.ValueType  # 2
-"""The window receives no more decisions, and its debts are fixed but have not all been settled."""
+"""The window receives no more decisions, and its debts, if any, are fixed but have not all been settled."""
 WINDOW_STATE_SETTLED: WindowState.ValueType  # 3
 """An operator has confirmed that all of the window's debts were paid."""
 Global___WindowState: typing_extensions.TypeAlias = WindowState
@@ -74,6 +74,7 @@ class Window(google.protobuf.message.Message):
     BANKS_FIELD_NUMBER: builtins.int
     DEBTS_FIELD_NUMBER: builtins.int
     SETTLED_DEBTS_FIELD_NUMBER: builtins.int
+    NEEDS_SETTLEMENT_FIELD_NUMBER: builtins.int
     number: builtins.int
     """The number of the window. Windows are numbered consecutively, starting at 1."""
     state: Global___WindowState.ValueType
@@ -103,6 +104,10 @@ class Window(google.protobuf.message.Message):
     transfers: builtins.int
     """The number of committed payments, captures and refunds in the window, including those between two accounts at
     the same bank.
+    """
+    needs_settlement: builtins.bool
+    """True if the window is closed, has debts, and is not settled yet. A window without debts, such as every window
+    of a cluster with one bank, can remain closed.
     """
     @property
     def opened_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
@@ -150,9 +155,10 @@ class Window(google.protobuf.message.Message):
         banks: collections.abc.Iterable[Global___WindowPosition] | None = ...,
         debts: collections.abc.Iterable[Global___Debt] | None = ...,
         settled_debts: collections.abc.Iterable[Global___Debt] | None = ...,
+        needs_settlement: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["closed_at", b"closed_at", "opened_at", b"opened_at", "settled_at", b"settled_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["after_sequence", b"after_sequence", "banks", b"banks", "closed_at", b"closed_at", "closed_by", b"closed_by", "debts", b"debts", "is_recovered", b"is_recovered", "number", b"number", "opened_at", b"opened_at", "reference", b"reference", "settled_at", b"settled_at", "settled_by", b"settled_by", "settled_debts", b"settled_debts", "state", b"state", "transfers", b"transfers", "until_sequence", b"until_sequence"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["after_sequence", b"after_sequence", "banks", b"banks", "closed_at", b"closed_at", "closed_by", b"closed_by", "debts", b"debts", "is_recovered", b"is_recovered", "needs_settlement", b"needs_settlement", "number", b"number", "opened_at", b"opened_at", "reference", b"reference", "settled_at", b"settled_at", "settled_by", b"settled_by", "settled_debts", b"settled_debts", "state", b"state", "transfers", b"transfers", "until_sequence", b"until_sequence"]) -> None: ...
 
 Global___Window: typing_extensions.TypeAlias = Window
 

@@ -152,6 +152,7 @@ def _summary(window: Window) -> pb.Window:
         settled_by=window.settled_by,
         reference=window.reference,
         is_recovered=window.is_recovered,
+        needs_settlement=bool(window.closed_at_us and not window.settled_at_us and any(window.debts())),
         transfers=sum(flow.count for flows in window.flows.values() for flow in flows.values()),
     )
     for name in ("opened_at", "closed_at", "settled_at"):
