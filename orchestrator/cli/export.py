@@ -31,7 +31,8 @@ def export() -> None:
 
     An export fails if an enabled user has or would get a demo password, or with `profile: test` or `demo: true`,
     unless cluster.yaml contains `allow_demo_passwords: true`. It also fails until cluster.yaml sets
-    `second_approver`, `require_staff_passkeys`, and each bank's `net_debit_cap` and `ceiling`.
+    `second_approver`, `require_staff_passkeys`, each bank's `ceiling` and, if there are several banks, each
+    bank's `net_debit_cap`.
 
     \b
     Examples:

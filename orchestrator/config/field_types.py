@@ -105,15 +105,19 @@ def parse_times(value: object) -> str:
     return ",".join(map(str, times))
 
 
-def parse_part_of_day(value: object, info: ValidationInfo) -> int:
-    """Return the value of ``close_every`` in seconds."""
+def parse_closing_interval(value: object, info: ValidationInfo) -> int | str:
+    """Return the value of ``close_every`` in seconds, or ``month``."""
     if info.data.get("close_at"):
         raise ValueError("cannot be combined with close_at")
-    seconds = parse_duration(value)
+    if value == "month":
+        return "month"
+    advice = "write a value such as 15m, 1h or 24h, or `month`"
+    try:
+        seconds = parse_duration(value)
+    except ValueError:
+        raise ValueError(f"{value!r} is not an interval; {advice}") from None
     if not (seconds and seconds.is_integer()) or 86_400 % seconds:
-        raise ValueError(
-            "must divide a day into equal parts of whole seconds; write a value such as 15m, 1h or 24h"
-        )
+        raise ValueError(f"must divide a day into equal parts of whole seconds; {advice}")
     return int(seconds)
 
 

@@ -31,7 +31,7 @@ class Installation:
     time_zone: str
     banks: tuple[str, ...]
     ceiling: str
-    net_debit_cap: str
+    net_debit_cap: str | None
     public_url: str | None
     commit_log: str | None
     help_url: str | None
@@ -64,6 +64,7 @@ class Installation:
                 bank: {"address": f"localhost:{port}", **self._given("ceiling", "net_debit_cap")}
                 for port, bank in enumerate(self.banks, _FIRST_BANK_PORT)
             },
+            "settlement": {"close_every": "month"},
             "api": {"address": ApiConfig().address},
             "console": {
                 **self._given("public_url"),

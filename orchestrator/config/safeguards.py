@@ -51,8 +51,10 @@ def require_choices(config: "ClusterConfig", *, is_export: bool = False) -> None
     missing = [key for key in suggestions if key not in config.model_fields_set]
     lines = [f"{key}: {suggestions[key]}" for key in missing]
     bank_lines = []
+    # A single bank has no other bank to owe.
+    bank_keys = [key for key in _BANK_SUGGESTIONS if key != "net_debit_cap" or len(config.banks) > 1]
     for name, bank in config.banks.items():
-        if keys := [key for key in _BANK_SUGGESTIONS if key not in bank.model_fields_set]:
+        if keys := [key for key in bank_keys if key not in bank.model_fields_set]:
             missing += [f"banks.{name}.{key}" for key in keys]
             bank_lines += [f"  {name}:", *(f"    {key}: {_BANK_SUGGESTIONS[key]}" for key in keys)]
     if bank_lines:

@@ -47,12 +47,12 @@ from orchestrator.config.field_types import (
     check_discovery_url,
     expand_replica,
     parse_clock_offset,
+    parse_closing_interval,
     parse_count,
     parse_database,
     parse_idle_timeout,
     parse_listen,
     parse_network,
-    parse_part_of_day,
     parse_public_url,
     parse_rate_limit,
     parse_retention,
@@ -340,8 +340,8 @@ class BankConfig(NodeConfig):
     or a refund that would exceed the cap is declined with the reason `bank_limit_exceeded`. Write an amount of
     zero or more in the cluster's currency, such as `50,000.00`. `cluster apply` and `cluster up` apply a change
     without restarting any node. Write `none` for no cap, which is the default. A cluster that is exported or
-    reachable from other hosts must set this key for every bank. The limits of individual users are not set in
-    cluster.yaml.
+    reachable from other hosts must set this key for every bank, unless it has only one. The limits of individual
+    users are not set in cluster.yaml.
     """
     ceiling: _BankLimit = None
     """The maximum total that this bank may owe its customers. The bank declines a deposit, an opening balance or
@@ -626,8 +626,8 @@ class EnvoyConfig(ProcessConfig):
 class SettlementConfig(Section):
     """The schedule on which the gateway closes settlement windows.
 
-    Closing a window fixes the net amounts that the banks owe each other for it. An operator still has to settle
-    the window afterwards.
+    Closing a window fixes the net amounts that the banks owe each other for it. If there are any, an operator
+    still has to settle the window afterwards.
     """
 
     close_at: Annotated[str | None, BeforeValidator(parse_times)] = None
@@ -635,10 +635,11 @@ class SettlementConfig(Section):
     Write one time on the 24-hour clock, such as `"17:00"`, or a list, such as `["09:00", "17:00"]`. This key
     cannot be combined with `close_every`. By default, no window closes at a fixed time of day.
     """
-    close_every: Annotated[int | None, BeforeValidator(parse_part_of_day)] = None
+    close_every: Annotated[int | Literal["month"] | None, BeforeValidator(parse_closing_interval)] = None
     """The interval at which the gateway closes the current settlement window, counted from midnight in the
     cluster's `time_zone`. Write a duration of whole seconds that divides a day into equal parts, such as `15m`,
-    `1h` or `24h`. This key cannot be combined with `close_at`. By default, no window closes at a fixed interval.
+    `1h` or `24h`, or write `month` to close the window at the midnight that ends each calendar month. This key
+    cannot be combined with `close_at`. By default, no window closes at a fixed interval.
     """
 
 
@@ -804,8 +805,8 @@ class ClusterSettings(Section):
     """
     settlement: SettlementConfig = SettlementConfig()
     """The schedule on which the gateway closes settlement windows, such as `{close_at: "17:00"}` or
-    `{close_every: 1h}`. By default, there is no schedule, and a window closes only when an operator closes it, for
-    example with `cluster settlement close`.
+    `{close_every: month}`. By default, there is no schedule, and a window closes only when an operator closes it,
+    for example with `cluster settlement close`.
     """
     envoy: EnvoyConfig = EnvoyConfig()
     """The settings of the Envoy proxy that you can put in front of the gateway to protect it from floods of

@@ -1,4 +1,4 @@
-"""Closes settlement windows at fixed times of day.
+"""Closes settlement windows at fixed times of day, or at the end of each month.
 
 The next closing time is computed from the start of the open window, which is stored in the database. A restart or
 a failover therefore never closes a window twice, and any number of missed closing times result in a single
@@ -11,6 +11,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from datetime import datetime, timedelta, tzinfo
 from functools import partial
+from typing import Literal
 
 from nodes.common.clock import clock
 from nodes.core.models import BY_GATEWAY
@@ -32,7 +33,46 @@ def parse_times(text: str) -> list[int]:
     return [(datetime.strptime(each, "%H:%M") - datetime(1900, 1, 1)).seconds for each in text.split(",")]
 
 
-def next_close_us(after_us: int, times_s: Sequence[int], time_zone: tzinfo) -> int:
+def parse_interval(text: str) -> int | Literal["month"]:
+    """Parse ``month``, or a number of seconds that is at most a day. Raises ValueError."""
+    if text == "month":
+        return "month"
+    if not (text.isdecimal() and 1 <= int(text) <= DAY_S):
+        raise ValueError(f"{text!r} is neither `month` nor a number of seconds from 1 to {DAY_S}")
+    return int(text)
+
+
+class Schedule:
+    """The local times at which windows close. A schedule is false if it contains none.
+
+    ``close_at`` contains seconds since midnight. ``close_every`` is an interval in seconds that is counted from
+    midnight, or ``month`` for the midnight at which each month begins.
+    """
+
+    def __init__(self, close_at: Sequence[int] = (), close_every: int | Literal["month"] | None = None) -> None:
+        self._is_monthly = close_every == "month"
+        self._times_s = sorted(
+            {*close_at, *(range(0, DAY_S, close_every) if isinstance(close_every, int) else ())}
+        )
+
+    def __bool__(self) -> bool:
+        return self._is_monthly or bool(self._times_s)
+
+    def next_close_us(self, after_us: int, time_zone: tzinfo) -> int:
+        """Return the first closing time after ``after_us``. Raises ValueError if the schedule is empty."""
+        daily = [_next_time_of_day_us(after_us, self._times_s, time_zone)] if self._times_s else []
+        monthly = [_next_month_us(after_us, time_zone)] if self._is_monthly else []
+        return min(daily + monthly)
+
+
+def _next_month_us(after_us: int, time_zone: tzinfo) -> int:
+    """Return the first instant of the next local month, even if daylight saving skips or repeats its midnight."""
+    after = datetime.fromtimestamp(after_us // 1_000_000, time_zone)
+    years, month = divmod(after.month, 12)
+    return int(datetime(after.year + years, month + 1, 1, tzinfo=time_zone).timestamp()) * 1_000_000
+
+
+def _next_time_of_day_us(after_us: int, times_s: Sequence[int], time_zone: tzinfo) -> int:
     """Return the first time after ``after_us`` at which the local time is one of ``times_s``.
 
     ``times_s`` contains seconds since midnight, in ascending order. If a daylight saving change repeats a time,
@@ -44,8 +84,8 @@ def next_close_us(after_us: int, times_s: Sequence[int], time_zone: tzinfo) -> i
     return int((midnight + timedelta(days, times_s[index])).replace(fold=after.fold).timestamp()) * 1_000_000
 
 
-async def close_windows(engine: PaymentEngine, audit: PaymentAuditLog, times_s: Sequence[int]) -> None:
-    """Close the open window whenever one of ``times_s`` has passed since it was opened, until cancelled."""
+async def close_windows(engine: PaymentEngine, audit: PaymentAuditLog, schedule: Schedule) -> None:
+    """Close the open window whenever a closing time has passed since it was opened, until cancelled."""
     await clock.wait_until_known()
     started_at_us = clock.now_us()
     corrected_at_us: dict[int, int] = {}  # by the number of the window
@@ -66,10 +106,10 @@ async def close_windows(engine: PaymentEngine, audit: PaymentAuditLog, times_s: 
         now_us = clock.now_us()
         if began_at_us > now_us + CLOCK_SKEW_MAX_US:
             began_at_us = corrected_at_us[window.number] = now_us
-        if (wait_us := next_close_us(began_at_us, times_s, state.coordinator.time_zone) - now_us) <= 0:
+        if (wait_us := schedule.next_close_us(began_at_us, state.coordinator.time_zone) - now_us) <= 0:
             await close_window(state, BY_GATEWAY, now_us, partial(audit.record_closing, NodeItself()))
         return wait_us / 1_000_000
 
-    while times_s:
+    while schedule:
         wait_s = await engine.query(close_if_due)
         await asyncio.sleep(min(wait_s, _TEST_SLEEP_MAX_S if clock.can_advance else _SLEEP_MAX_S))

@@ -103,11 +103,11 @@ def _wait_for_gateway(sandbox: Sandbox, before: datetime, after: datetime) -> No
 
 def _next_closing_us(sandbox: Sandbox, now: datetime) -> int:
     """Return the Unix time at which the schedule next closes a settlement window."""
-    from nodes.gateway.actions.window_schedule import DAY_S, next_close_us, parse_times  # It would slow the start.
+    from nodes.gateway.actions.window_schedule import DAY_S, Schedule, parse_times  # It would slow the start.
 
-    at, every_s = sandbox.config.settlement.close_at, sandbox.config.settlement.close_every
-    times_s = sorted(parse_times(at)) if at else range(0, DAY_S, every_s or DAY_S)
-    return next_close_us(int(now.timestamp() * 1e6), times_s, ZoneInfo(sandbox.config.time_zone))
+    at, every = sandbox.config.settlement.close_at, sandbox.config.settlement.close_every
+    schedule = Schedule(parse_times(at)) if at else Schedule(close_every=every or DAY_S)
+    return schedule.next_close_us(int(now.timestamp() * 1e6), ZoneInfo(sandbox.config.time_zone))
 
 
 def _find_unexpired(gateway: AdminClient, created_from: datetime, now: datetime) -> str:

@@ -9,15 +9,22 @@ from nodes.gateway.main import Gateway, GatewayOptions, main
 
 
 @pytest.mark.slow
-def test_the_closing_times_of_both_options_are_merged_in_order():
+@pytest.mark.parametrize(
+    ("options", "hours"),
+    [
+        ("--close-at=17:30,9:00 --close-every=43200", [9, 12, 17.5, 24]),
+        ("--close-every=month", [31 * 24, 59 * 24]),
+    ],
+)
+def test_the_closing_times_of_both_options_are_merged_in_order(options, hours):
     files = [
         f"--{name}=file"
         for name in ("database", "ca", "certificate", "key", "log", "audit", "token-key", "transactions")
     ]
-    context = main.make_context(
-        "gateway", [*files, "--listen=localhost:1", "--close-at=17:30,9:00", "--close-every=43200"]
-    )
-    assert [time_s / 3600 for time_s in GatewayOptions(**context.params).closing_times_s] == [0, 9, 12, 17.5]
+    context = main.make_context("gateway", [*files, "--listen=localhost:1", *options.split()])
+    schedule, at_us = GatewayOptions(**context.params).closing_schedule, 0
+    for hour in hours:
+        assert (at_us := schedule.next_close_us(at_us, ZoneInfo("UTC"))) == hour * 3600 * 10**6
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 import io
 import json
+import re
 import socket
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -178,6 +179,21 @@ def test_init_writes_an_installation_that_starts_with_every_safeguard_and_no_use
     assert (config.console.checkout_url, config.console.audience_of("console-1")) == (url, "customers")
     assert config.console.staff_url.startswith("http://localhost:")
     assert not read_users(config)
+
+
+def test_an_installation_closes_each_month_under_the_supervisor_and_in_an_export(run, tmp_path):
+    assert run(*REAL, "--free-ports")[0] == 0
+    monthly = re.compile(r"--close-every\W+month")
+    assert monthly.search(run("up", "--dry-run", folder=tmp_path / "campus")[1])
+    assert run("export", "compose", folder=tmp_path / "campus")[0] == 0
+    assert any(monthly.search(path.read_text()) for path in tmp_path.rglob("compose.y*ml"))
+
+
+@pytest.mark.parametrize(("options", "cap"), [([], None), (["--net-debit-cap=70"], "70")])
+def test_init_gives_a_single_bank_a_cap_only_on_request(run, tmp_path, options, cap):
+    assert run(*REAL, *options, "--public-url=https://pay.campus.example", "--free-ports")[0] == 0
+    assert run("up", "--dry-run", folder=tmp_path / "campus")[0] == 0
+    assert load_config(tmp_path / "campus/cluster.yaml").banks["UNI"].net_debit_cap == cap
 
 
 @pytest.mark.parametrize(

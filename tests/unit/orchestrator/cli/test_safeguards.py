@@ -84,6 +84,19 @@ def test_declining_is_a_choice_but_not_for_a_bank_that_is_added_to_a_deployment(
     assert (list(lines), list(lines["banks"])) == (["banks"], ["AXIS"])
 
 
+def test_a_single_bank_needs_no_cap_until_a_second_bank_joins(run, config):
+    (config.parent / "users.json").write_text('{"users": []}')
+    config.write_text("banks: {UNI: {address: 'localhost:1'}}")
+    add(config, PUBLIC)
+    add(config, suggested_lines(run("up", "--dry-run")))
+    assert "net_debit_cap" not in config.read_text() + run("doctor")[1]
+    assert run("up", "--dry-run")[0] == 0
+    add(config, {"banks": {"ARTS": {"address": "localhost:2", "ceiling": "none"}}})
+    for command in ("up", "apply"):
+        asked = {name: list(keys) for name, keys in suggested_lines(run(command))["banks"].items()}
+        assert asked == {"UNI": ["net_debit_cap"], "ARTS": ["net_debit_cap"]}
+
+
 def test_the_value_that_a_recovery_writes_is_a_choice_that_turns_nothing_off(run, config):
     add(config, PUBLIC | {"second_approver": "keep"})
     decline_safeguards(config)

@@ -211,6 +211,8 @@ def test_a_bank_may_be_called_no(read):
         (MINIMAL + "settlement: {close_at: []}", "settlement.close_at: [] is not a time of day"),
         (MINIMAL + "settlement: {close_every: 7h}", "settlement.close_every: must divide a day"),
         (MINIMAL + "settlement: {close_every: 500ms}", "settlement.close_every: must divide a day"),
+        (MINIMAL + "settlement: {close_every: monthly}", "settlement.close_every: 'monthly' is not an interval"),
+        (MINIMAL + "settlement: {close_at: 17:00, close_every: month}", "cannot be combined with close_at"),
         (MINIMAL + "settlement: {close_at: 17:00, close_every: 1h}", "cannot be combined with close_at"),
         (MINIMAL + "gateway: {payment_timeout: 0s}", "gateway.payment_timeout: must be more than 0"),
         (MINIMAL + "gateway: {payment_timeout: 2h}", "must be more than 0 and at most 1h"),

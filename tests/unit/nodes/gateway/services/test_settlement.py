@@ -15,7 +15,7 @@ from nodes.common.clock import Clock
 from nodes.common.tasks import cancel_all
 from nodes.core.models import Reason, Transaction
 from nodes.core.totals import Flow
-from nodes.gateway.actions.window_schedule import close_windows, next_close_us, parse_times
+from nodes.gateway.actions.window_schedule import Schedule, close_windows, parse_times
 from nodes.gateway.batch import close_window
 from nodes.gateway.services.settlement import SettlementService
 from nodes.rpc.errors import Unavailable
@@ -46,17 +46,26 @@ def _caller(monkeypatch):
         ("Europe/Berlin", "02:30", "2026-03-28T02:30+01:00", "2026-03-29T03:30+02:00"),
         ("Europe/Berlin", "02:30", "2026-10-25T02:30+02:00", "2026-10-26T02:30+01:00"),
         ("Europe/Berlin", "02:30", "2026-10-25T02:10+01:00", "2026-10-25T02:30+01:00"),
+        ("Asia/Kolkata", "month", "2026-12-31T23:59:59+05:30", "2027-01-01T00:00+05:30"),
+        ("Asia/Kolkata", "month", "2027-01-01T00:00+05:30", "2027-02-01T00:00+05:30"),
+        ("UTC", "month", "2028-02-28T12:00+00:00", "2028-03-01T00:00+00:00"),
+        ("Europe/Berlin", "month", "2026-03-01T00:00+01:00", "2026-04-01T00:00+02:00"),
+        ("Europe/Berlin", "month", "2026-10-25T02:30+01:00", "2026-11-01T00:00+01:00"),
+        ("America/Asuncion", "month", "2023-09-01T00:00-04:00", "2023-10-01T01:00-03:00"),  # no midnight
+        ("America/Havana", "month", "2020-10-01T00:00-04:00", "2020-11-01T00:00-04:00"),  # two midnights
+        ("America/Havana", "month", "2020-11-01T00:00-04:00", "2020-12-01T00:00-05:00"),
     ],
 )
 def test_the_next_closing_is_at_the_next_scheduled_local_time(zone, times, after, expected):
+    schedule = Schedule(close_every="month") if times == "month" else Schedule(parse_times(times))
     after_us, expected_us = (int(datetime.fromisoformat(each).timestamp()) * 10**6 for each in (after, expected))
-    assert next_close_us(after_us, parse_times(times), ZoneInfo(zone)) == expected_us
+    assert schedule.next_close_us(after_us, ZoneInfo(zone)) == expected_us
 
 
 async def closers_after_a_term(gateway):
     """Run a daily schedule, whose time is twelve hours away, until it is idle. Return who closed each window."""
     task = asyncio.create_task(
-        close_windows(gateway.engine, gateway.audit, [(int(time.time()) + 43_200) % 86_400])
+        close_windows(gateway.engine, gateway.audit, Schedule([(int(time.time()) + 43_200) % 86_400]))
     )
     for _ in range(5):
         await run_ready_tasks()
@@ -69,6 +78,24 @@ async def test_after_days_of_downtime_the_schedule_closes_one_window_and_a_resta
     await gateway.engine.query(lambda state: close_window(state, "priya", time.time_ns() // 1000 - 3 * DAY_US))
     assert await closers_after_a_term(gateway) == ["priya", "@gateway"]
     assert await closers_after_a_term(gateway) == ["priya", "@gateway"]
+
+
+async def test_a_month_closes_once_at_local_midnight_or_at_the_first_start_after_it(gateway, monkeypatch):
+    def to_us(local):
+        return int(datetime.fromisoformat(local).replace(tzinfo=zone).timestamp()) * 10**6
+
+    gateway.coordinator.time_zone = zone = ZoneInfo("Europe/Berlin")
+    await gateway.engine.query(lambda state: close_window(state, "priya", to_us("2026-03-15")))
+    monkeypatch.setattr(
+        "nodes.gateway.actions.window_schedule.asyncio", Mock(sleep=AsyncMock(side_effect=TimeoutError))
+    )
+    starts = "2026-03-31T23:59:59", "2026-04-01", "2026-04-01", "2026-06-02", "2026-06-30", "2026-07-01"
+    for now_us in map(to_us, starts):
+        monkeypatch.setattr("nodes.gateway.actions.window_schedule.clock", Clock(Mock(return_value=now_us)))
+        with pytest.raises(TimeoutError):
+            await close_windows(gateway.engine, gateway.audit, Schedule(close_every="month"))
+    closed_at_us = [window.closed_at_us for window in await gateway.store.windows()][1:]
+    assert closed_at_us == [*map(to_us, ["2026-04-01", "2026-06-02", "2026-07-01"])]
 
 
 @pytest.mark.parametrize("ahead_us", [30 * DAY_US, DAY_US, 10**6])
@@ -85,7 +112,7 @@ async def test_the_schedule_continues_after_the_clock_was_corrected(gateway, mon
     monkeypatch.setattr("nodes.gateway.actions.window_schedule.asyncio", SimpleNamespace(sleep=sleep))
     await gateway.engine.query(lambda state: close_window(state, "priya", now_us + ahead_us))
     with pytest.raises(TimeoutError):
-        await close_windows(gateway.engine, gateway.audit, [0])
+        await close_windows(gateway.engine, gateway.audit, Schedule([0]))
     assert [each.closed_at_us for each in await gateway.store.windows()][1:] == [DAY_US, 2 * DAY_US]
 
 
@@ -96,7 +123,7 @@ async def test_a_gateway_on_a_blank_database_closes_no_window(gateway, monkeypat
         "nodes.gateway.actions.window_schedule.asyncio", Mock(sleep=AsyncMock(side_effect=TimeoutError))
     )
     with pytest.raises(TimeoutError):
-        await close_windows(gateway.engine, gateway.audit, [0])
+        await close_windows(gateway.engine, gateway.audit, Schedule([0]))
     assert not await gateway.store.windows()
 
 
@@ -125,6 +152,15 @@ async def close_with_debt(gateway, amount_minor, transactions):
     gateway.coordinator.totals.flows["SBI"] = {"HDFC": Flow("INR", 1, amount_minor)}
     service = SettlementService(gateway.engine, gateway.audit, transactions)
     return service, (await service.CloseWindow(CLOSE, None)).window
+
+
+async def test_only_a_closed_window_with_debts_needs_settlement(gateway):
+    service, _ = await close_with_debt(gateway, 5, None)
+    gateway.coordinator.totals.flows["SBI"]["SBI"] = Flow("INR", 1, 7)
+    await service.CloseWindow(pb.CloseWindowRequest(number=2, actor="priya"), None)
+    gateway.coordinator.totals.flows["HDFC"] = {"SBI": Flow("INR", 1, 9)}
+    listed = await service.ListWindows(pb.ListWindowsRequest(), None)
+    assert {window.number: window.needs_settlement for window in listed.windows} == {1: True, 2: False, 3: False}
 
 
 async def test_sums_beyond_64_bits_are_exact_and_never_sent_to_a_bank(gateway):
@@ -176,5 +212,5 @@ async def test_the_schedule_follows_the_clusters_time_zone(gateway, monkeypatch)
         "nodes.gateway.actions.window_schedule.asyncio", Mock(sleep=AsyncMock(side_effect=TimeoutError))
     )
     with pytest.raises(TimeoutError):
-        await close_windows(gateway.engine, gateway.audit, parse_times("17:00"))
+        await close_windows(gateway.engine, gateway.audit, Schedule(parse_times("17:00")))
     assert len(await gateway.store.windows()) == 2
