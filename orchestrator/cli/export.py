@@ -160,6 +160,29 @@ def envoy(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
 
 @export.command()
 @_target_argument
+@output_option
+@folder_option
+def host(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
+    """Generate a systemd unit that runs the supervisor, and an nginx site that publishes the console.
+
+    DIR is the output directory, and defaults to ./host. The site is written only if `console.public_url` begins
+    with `https://`. `cluster init` writes the same files for a real installation. Write them again after you move
+    the cluster, or change the console's addresses.
+
+    \b
+    Examples:
+      cluster export host && sudo cp host/payments.service /etc/systemd/system
+    """
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.deploy.host import export_host
+
+    target = target or Path("host")
+    paths = export_host(load_config(folder.config), target)
+    print_result(output, f"Wrote {' and '.join(map(str, paths))}.", written=str(target))
+
+
+@export.command()
+@_target_argument
 @click.option(
     "--with-ca-key",
     is_flag=True,

@@ -88,7 +88,7 @@ def _process_directory(config: ClusterConfig, process: Process, python: str, tar
     files["install"] = render("install", python=shlex.quote(python), **context)
     files[unit] = render(
         "node.service",
-        command=_command_line(python, *process.arguments),
+        command=command_line(python, *process.arguments),
         EXIT_CONFIG=EXIT_CONFIG,
         EXIT_RECOVER=EXIT_RECOVER,
         EXIT_TEMPFAIL=EXIT_TEMPFAIL,
@@ -98,7 +98,7 @@ def _process_directory(config: ClusterConfig, process: Process, python: str, tar
         arguments = recovery_arguments(config, node, process.arguments, BACKUPS_PATH, backup_key)
         files[f"interbank-recover@{process.name}.service"] = render(
             "recover.service",
-            command=_command_line(python, *arguments),
+            command=command_line(python, *arguments),
             BACKUPS_PATH=BACKUPS_PATH,
             **_hide_secrets(config, python, target),
             **context,
@@ -134,9 +134,7 @@ def _operator_units(config: ClusterConfig) -> Files:
             "command.service",
             config=config,
             purpose=purpose,
-            command=_command_line(
-                *module_command("orchestrator"), *arguments, "--file", str(config.folder.config)
-            ),
+            command=command_line(*module_command("orchestrator"), *arguments, "--file", str(config.folder.config)),
             user=os.getuid(),
             BACKUPS_PATH=BACKUPS_PATH,
         )
@@ -147,14 +145,15 @@ def _operator_units(config: ClusterConfig) -> Files:
 
 def renewal_timer(config: ClusterConfig) -> Files:
     """Return the units that run `cluster certs renew` in the cluster's folder, where the CA's key is."""
-    command = _command_line(*renewal_command(config.folder))
+    command = command_line(*renewal_command(config.folder))
     return {
         f"interbank-renewal.{kind}": render(f"renewal.{kind}", config=config, command=command, user=os.getuid())
         for kind in ("service", "timer")
     }
 
 
-def _command_line(*arguments: str) -> str:
+def command_line(*arguments: str) -> str:
+    """Return a command as the value of a setting such as ExecStart."""
     return " ".join(map(_quote_for_systemd, arguments))
 
 

@@ -224,3 +224,11 @@ def test_init_names_a_wrong_option_and_writes_nothing(run, tmp_path, mistake):
 def test_init_does_not_fall_back_to_the_demo_if_an_installation_is_incomplete(run, tmp_path):
     assert "--currency" in run("init", "campus", "--ceiling=5")[2]
     assert not (tmp_path / "campus").exists()
+
+
+def test_export_host_writes_the_same_files_as_init_and_leaves_the_cluster_startable(run, tmp_path):
+    assert run(*REAL, "--public-url=https://pay.campus.example", "--free-ports")[0] == 0
+    assert run("export", "host", str(tmp_path / "again"), folder=tmp_path / "campus")[0] == 0
+    for name in "payments.service", "payments.conf":
+        assert (tmp_path / "again" / name).read_text() == (tmp_path / "campus/host" / name).read_text()
+    assert not load_config(tmp_path / "campus/cluster.yaml").folder.read_deployment()

@@ -1,0 +1,66 @@
+"""The systemd unit and the nginx site for the host of a cluster that runs under its supervisor."""
+
+import os
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+from interbank.names import split_address
+from orchestrator.config.schema import ConsoleConfig, ServerConfig
+from orchestrator.config.topology import ClusterConfig
+from orchestrator.deploy.processes import render, write_export
+from orchestrator.deploy.systemd import command_line
+
+
+class _Site(NamedTuple):
+    """One public host name, and the consoles behind it."""
+
+    name: str
+    url: str
+    host: str
+    port: int
+    upstreams: list[str]
+
+
+def export_host(config: ClusterConfig, target: Path) -> list[Path]:
+    """Write the unit into ``target``, and the site if the console has a public HTTPS URL. Return their paths.
+
+    Raises `CommandError` if other users can write to ``target``.
+    """
+    files = {"payments.service": _render_unit(config)}
+    if (console := config.console) and (sites := _list_sites(console)):
+        # The names of nginx's zones are global, and the port distinguishes the clusters on one host.
+        prefix = f"payments_{split_address(console.servers[0].address)[1]}"
+        scheme = urlsplit(console.url).scheme
+        files["payments.conf"] = render("nginx.conf", sites=sites, prefix=prefix, scheme=scheme)
+    write_export(target, files)
+    return [target / name for name in files]
+
+
+def _render_unit(config: ClusterConfig) -> bytes:
+    folder = config.folder
+    # A checkout's script also updates its virtual environment after an upgrade.
+    home = os.environ.get("CLUSTER_HOME")
+    program = [f"{home}/cluster"] if home else [sys.executable, "-P", "-m", "orchestrator"]
+    return render(
+        "supervisor.service",
+        user=folder.config.stat().st_uid,
+        directory=str(folder.root).replace("%", "%%"),
+        down=command_line(*program, "down", "--file", folder.config_name),
+        up=command_line(*program, "up", "--foreground", "--file", folder.config_name),
+    )
+
+
+def _list_sites(console: ConsoleConfig) -> list[_Site]:
+    public = [replica for replica in console.replicas if (replica.audience or console.audience) == "customers"]
+    sites = [_describe_site("customers", console.public_url, public or console.servers)]
+    return [site for site in sites if site.url.startswith("https://")]
+
+
+def _describe_site(name: str, url: str, servers: Iterable[ServerConfig]) -> _Site:
+    # nginx would also connect from ::1, which `trusted_proxies` may not list.
+    upstreams = [server.address.replace("localhost:", "127.0.0.1:") for server in servers]
+    parts = urlsplit(url)
+    return _Site(name, url, parts.hostname or "", parts.port or 443, upstreams)

@@ -1,0 +1,167 @@
+"""The systemd unit and the nginx site that `cluster init` writes, with a real nginx in front of the consoles."""
+
+import re
+import resource
+import shlex
+import signal
+import socket
+import ssl
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import httpx
+import pytest
+
+from orchestrator.config.ports import reserve_port
+from tests.support.running_cluster import call
+from tests.support.timing import wait_until
+from tests.support.tools import require_programs
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
+
+INIT = "init", "--name=Pay", "--currency=EUR", "--time-zone=UTC", "--bank=UNI", "--free-ports"
+PASSWORD = "violet tram at noon"
+FLOODER = "127.0.0.66"
+# One worker with Debian's number of connections, which the unfinished POSTs would use up.
+NGINX = """daemon off; master_process off; pid nginx.pid; events { worker_connections 768; }
+http {
+    client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
+    include site.conf;
+}"""
+
+
+class Host(NamedTuple):
+    folder: Path
+    port: int
+    tls: ssl.SSLContext
+
+    def run(self, *arguments, **options):
+        done = call(self.folder, *arguments, **options)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    def browser(self, source, name="pay"):
+        host = f"{name}.campus.example:{self.port}"
+        return httpx.Client(
+            base_url=f"https://127.0.0.1:{self.port}",
+            headers={"Host": host, "Origin": f"https://{host}"},
+            transport=httpx.HTTPTransport(verify=self.tls, local_address=source),
+            timeout=60,
+        )
+
+    def send(self, source, request):
+        """Return a connection on which ``request`` has been sent."""
+        plain = socket.create_connection(("127.0.0.1", self.port), 60, (source, 0))
+        connection = self.tls.wrap_socket(plain, server_hostname="localhost")
+        connection.sendall(request.replace("\n", "\r\nHost: pay.campus.example\n", 1).encode())
+        return connection
+
+
+@contextmanager
+def started(command, folder):
+    with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+def read_commands(folder):
+    """Return the unit's commands ExecStartPre and ExecStart."""
+    unit = (folder / "host/payments.service").read_text()
+    return [shlex.split(line) for line in re.findall(r"^ExecStart(?:Pre)?=-?(.*)", unit, re.MULTILINE)]
+
+
+@pytest.fixture(scope="module")
+def host(tmp_path_factory):
+    require_programs("nginx")
+    folder, proxy, port = tmp_path_factory.mktemp("campus"), tmp_path_factory.mktemp("nginx"), reserve_port()
+    call(folder, *INIT, f"--public-url=https://pay.campus.example:{port}").check_returncode()
+    site = (folder / "host/payments.conf").read_text()
+    for pattern, replacement in {
+        r"/etc/letsencrypt/\S+/fullchain.pem": f"{folder}/certs/api/api.crt",
+        r"/etc/letsencrypt/\S+/privkey.pem": f"{folder}/certs/api/api.key",
+        r"listen \[::\].*": "",
+        "listen 80;": f"listen {reserve_port()};",
+        "listen ": "listen 127.0.0.1:",
+    }.items():
+        site = re.sub(pattern, replacement, site)
+    (proxy / "site.conf").write_text(site)
+    (proxy / "nginx.conf").write_text(NGINX)
+    try:
+        call(folder, "up").check_returncode()
+        host = Host(folder, port, ssl.create_default_context(cafile=folder / "certs/ca/ca.crt"))
+        host.run("user", "add", "anna", "--invite", "--account", "UNI")
+        with started(["nginx", "-p", proxy, "-c", "nginx.conf", "-e", "stderr"], proxy):
+            wait_until((proxy / "nginx.pid").exists, "nginx listens")
+            yield host
+    finally:
+        call(folder, "down")
+
+
+@pytest.fixture(scope="module")
+def member(host):
+    """Provide the browser of a member who has activated her login through the proxy."""
+    token = re.search(r"/activate#(\S+)", host.run("user", "invite", "anna"))[1]
+    with host.browser("127.0.0.9") as browser:
+        form = {"token": token, "new_password": PASSWORD, "repeated": PASSWORD}
+        assert browser.post("/activate/password", data=form).status_code < 400
+        yield browser
+
+
+def assert_is_served(member):
+    assert member.post("/login", data={"user": "anna", "password": PASSWORD}).status_code == 303
+    assert member.get("/account").status_code == 200
+    with member.stream("GET", "/account/live") as stream:
+        assert next(stream.iter_lines()) == "event: current"
+
+
+@pytest.mark.ci
+def test_floods_from_one_address_leave_the_site_working_for_another(host, member):
+    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    with ExitStack() as connections:
+        for _ in range(2000):
+            request = "POST /login HTTP/1.1\nContent-Length: 1000\n\nuser="
+            connections.enter_context(host.send(FLOODER, request))
+        assert_is_served(member)
+
+    def load_page(_):
+        with host.send("127.0.0.67", "GET /login HTTP/1.1\n\n") as connection, suppress(OSError):
+            return connection.recv(12)
+
+    # This is also what a crowd behind one address looks like, so its requests wait instead of failing.
+    with ThreadPoolExecutor(200) as pool:
+        responses = pool.map(load_page, range(600))
+        assert_is_served(member)
+        assert set(responses) == {b"HTTP/1.1 200"}
+
+
+@pytest.mark.ci
+def test_systemd_accepts_the_unit_even_in_a_directory_with_an_awkward_name(tmp_path):
+    require_programs("systemd-analyze")
+    call(tmp_path, *INIT, "100% campus").check_returncode()
+    unit = tmp_path / "100% campus/host/payments.service"
+    assert list(unit.parent.iterdir()) == [unit], "a rehearsal has no site"
+    command = ["systemd-analyze", "verify", "--recursive-errors=no", "payments.service"]
+    (tmp_path / unit.name).write_bytes(unit.read_bytes())
+    verified = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (verified.returncode, "payments.service" in verified.stderr) == (0, False), verified.stderr
+
+
+def test_the_units_commands_take_over_a_running_cluster_and_restart_a_killed_one(tmp_path):
+    call(tmp_path, *INIT).check_returncode()
+    before, start = read_commands(tmp_path)
+    try:
+        call(tmp_path, "up").check_returncode()
+        for stop, code in (signal.SIGKILL, -signal.SIGKILL), (signal.SIGTERM, 0):
+            subprocess.run(before, cwd=tmp_path, check=False)
+            with started(start, tmp_path) as supervisor:
+                wait_until(lambda: call(tmp_path, "status").returncode == 0, "the cluster is ready")
+                supervisor.send_signal(stop)
+                assert supervisor.wait() == code
+    finally:
+        call(tmp_path, "down")
