@@ -37,6 +37,7 @@ class ConsoleOptions(WebOptions):
 
     tls: bool
     customers_only: bool
+    passkeys_only: bool
     idle_timeout: float
     payment_timeout: float
     currency: str
@@ -208,6 +209,11 @@ console_options = combine_options(
         "--customers-only",
         is_flag=True,
         help="Serve only customers. Operators and auditors cannot log in, and their pages are not available.",
+    ),
+    click.option(
+        "--passkeys-only",
+        is_flag=True,
+        help="Accept only logins with a passkey. Passwords, OpenID providers and tills do not work.",
     ),
     click.option(
         "--idle-timeout",

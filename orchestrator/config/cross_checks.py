@@ -14,6 +14,7 @@ from interbank.names import (
     fold_user,
     split_address,
 )
+from nodes.core.passkeys import passkey_host
 from nodes.core.process_names import API, CONSOLE, GATEWAY, LEDGER, POSTGRES
 from orchestrator.config.field_types import (
     SUPERVISED,
@@ -64,6 +65,20 @@ def check_settings(document: YamlDocument, config: ClusterConfig) -> None:
     if config.require_staff_passkeys and not config.passkey_hosts:
         advice = "give `console` an address or a public_url with a host name, such as localhost"
         document.report(("require_staff_passkeys",), f"needs a console at which passkeys work: {advice}")
+    if config.console and config.console.staff_public_url and (problem := _diagnose_staff_url(config.console)):
+        document.report(("console", "staff_public_url"), problem)
+
+
+def _diagnose_staff_url(console: ConsoleConfig) -> str:
+    if not (host := passkey_host(console.staff_public_url)):
+        return "needs a host name, because passkeys do not work at an IP address"
+    if not console.public_url:
+        return "needs a public URL for customers as well"
+    if host == passkey_host(console.public_url):
+        return "needs a host name of its own, because browsers send a host's cookies to all of its ports"
+    if len({replica.audience or console.audience for replica in console.replicas}) < 2:
+        return "needs one entry of `replicas` with `audience: customers`, and one with `audience: everyone`"
+    return ""
 
 
 def _valid_section(document: YamlDocument, model: type[SectionT], *key: str) -> SectionT | None:

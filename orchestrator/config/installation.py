@@ -14,7 +14,7 @@ _FIRST_BANK_PORT = 60051
 _STAFF_ADDRESS = "localhost:5081"
 _HEADER = """\
 # `cluster up` reads this file. docs/reference/cluster-yaml.md describes every key.
-# The console's first replica is for customers. The second is for staff, so keep it off the internet.
+# The console's first replica is for customers. The second is for staff: publish it only at `staff_public_url`.
 
 """
 
@@ -33,6 +33,7 @@ class Installation:
     ceiling: str
     net_debit_cap: str | None
     public_url: str | None
+    staff_public_url: str | None
     commit_log: str | None
     help_url: str | None
     imprint_url: str | None
@@ -67,7 +68,7 @@ class Installation:
             "settlement": {"close_every": "month"},
             "api": {"address": ApiConfig().address},
             "console": {
-                **self._given("public_url"),
+                **self._given("public_url", "staff_public_url"),
                 "trusted_proxies": ["127.0.0.1/32", "::1/128"] if self.public_url else [],
                 "replicas": [
                     {"address": ConsoleConfig().address, "audience": "customers"},

@@ -518,6 +518,12 @@ class ConsoleConfig(WebConfig):
     operators and auditors, and rejects their logins. Use `customers` for a console that is reachable from the
     internet. An entry of `replicas` can override this key. The default is `everyone`.
     """
+    staff_public_url: Annotated[str, AfterValidator(parse_public_url)] = ""
+    """The URL at which staff reach their replicas of the console through a reverse proxy, such as
+    `https://staff.example.org`. Those are the replicas whose audience is `everyone`, and only passkeys can then
+    log in there. This key requires a `public_url` with another host name, and a replica for `customers`. By
+    default, staff use the address of their replica.
+    """
     idle_timeout: Annotated[float, BeforeValidator(parse_idle_timeout)] = IDLE_TIMEOUT_DEFAULT_S
     """How long a user of the console or the approval page may go without clicking, typing or scrolling before
     being logged out. A session lasts at most one hour, even if the user stays active. Write a duration from `10s`
@@ -539,6 +545,8 @@ class ConsoleConfig(WebConfig):
     @property
     def staff_url(self) -> str:
         """The URL at which operators and auditors reach the console."""
+        if self.staff_public_url:
+            return self.staff_public_url
         staff = [
             replica.address for replica in self.replicas if (replica.audience or self.audience) != "customers"
         ]
@@ -547,7 +555,7 @@ class ConsoleConfig(WebConfig):
     @property
     def origins(self) -> list[str]:
         """Every origin at which a browser may reach the console, with the preferred origin first."""
-        urls = [self.checkout_url, *map(self.url_at, self.addresses)]
+        urls = [self.checkout_url, *filter(None, [self.staff_public_url]), *map(self.url_at, self.addresses)]
         origins = (url.lower().removesuffix(":443" if url.startswith("https:") else ":80") for url in urls)
         return list(dict.fromkeys(origins))
 

@@ -148,9 +148,10 @@ class ClusterConfig(ClusterSettings):
             if address and not LOOPBACK_HOST.fullmatch(split_address(address)[0])
         ]
         for name, server in servers.items():
-            url = getattr(server, "public_url", "")
-            if url and not LOOPBACK_HOST.fullmatch(urlsplit(url).hostname or ""):
-                found.append(f"{name}.public_url is {url}")
+            for key in "public_url", "staff_public_url":
+                url = getattr(server, key, "")
+                if url and not LOOPBACK_HOST.fullmatch(urlsplit(url).hostname or ""):
+                    found.append(f"{name}.{key} is {url}")
         return found
 
     @property

@@ -55,7 +55,11 @@ def _render_unit(config: ClusterConfig) -> bytes:
 
 def _list_sites(console: ConsoleConfig) -> list[_Site]:
     public = [replica for replica in console.replicas if (replica.audience or console.audience) == "customers"]
-    sites = [_describe_site("customers", console.public_url, public or console.servers)]
+    staff = [replica for replica in console.replicas if replica not in public]
+    sites = [
+        _describe_site("customers", console.public_url, public or console.servers),
+        _describe_site("staff", console.staff_public_url, staff),
+    ]
     return [site for site in sites if site.url.startswith("https://")]
 
 

@@ -15,7 +15,9 @@ from typing import NamedTuple
 import httpx
 import pytest
 
+from nodes.rpc.context import PASSKEY_CREDENTIAL_KEY
 from orchestrator.config.ports import reserve_port
+from tests.support.authenticator import Authenticator
 from tests.support.running_cluster import call
 from tests.support.timing import wait_until
 from tests.support.tools import require_programs
@@ -79,7 +81,11 @@ def read_commands(folder):
 def host(tmp_path_factory):
     require_programs("nginx")
     folder, proxy, port = tmp_path_factory.mktemp("campus"), tmp_path_factory.mktemp("nginx"), reserve_port()
-    call(folder, *INIT, f"--public-url=https://pay.campus.example:{port}").check_returncode()
+    urls = (
+        f"--public-url=https://pay.campus.example:{port}",
+        f"--staff-public-url=https://staff.campus.example:{port}",
+    )
+    call(folder, *INIT, *urls).check_returncode()
     site = (folder / "host/payments.conf").read_text()
     for pattern, replacement in {
         r"/etc/letsencrypt/\S+/fullchain.pem": f"{folder}/certs/api/api.crt",
@@ -94,7 +100,7 @@ def host(tmp_path_factory):
     try:
         call(folder, "up").check_returncode()
         host = Host(folder, port, ssl.create_default_context(cafile=folder / "certs/ca/ca.crt"))
-        host.run("user", "add", "anna", "--invite", "--account", "UNI")
+        host.run("user", "add", "anna", "--invite", "--account", "UNI", "--merchant", "Anna's Stall")
         with started(["nginx", "-p", proxy, "-c", "nginx.conf", "-e", "stderr"], proxy):
             wait_until((proxy / "nginx.pid").exists, "nginx listens")
             yield host
@@ -110,6 +116,12 @@ def member(host):
         form = {"token": token, "new_password": PASSWORD, "repeated": PASSWORD}
         assert browser.post("/activate/password", data=form).status_code < 400
         yield browser
+
+
+def create_link(host, request_id="sale"):
+    """Return the path of a payment link."""
+    shown = host.run("shell", "-u", "anna", "-e", f"request create 5 to UNI id {request_id}", password=PASSWORD)
+    return re.search(r"/pay/[\w-]+", shown)[0]
 
 
 def assert_is_served(member):
@@ -138,6 +150,56 @@ def test_floods_from_one_address_leave_the_site_working_for_another(host, member
         responses = pool.map(load_page, range(600))
         assert_is_served(member)
         assert set(responses) == {b"HTTP/1.1 200"}
+
+
+@pytest.mark.ci
+@pytest.mark.usefixtures("member")
+def test_a_long_poll_through_the_proxy_ends_when_its_request_closes(host):
+    with host.send("127.0.0.12", f"GET {create_link(host, 'polled')}/status?wait=1 HTTP/1.1\n\n") as connection:
+        host.run("shell", "-u", "anna", "-e", "request cancel polled", password=PASSWORD)
+        assert connection.recv(12) == b"HTTP/1.1 200"
+
+
+@pytest.mark.ci
+def test_an_operator_activates_and_logs_in_with_a_passkey_at_the_staffs_host_only(host):
+    invitation = host.run("user", "add", "olga", "--role=operator", "--invite")
+    origin, token = re.search(r"(\S+)/activate#(\S+)", invitation).groups()
+    assert origin == f"https://staff.campus.example:{host.port}"
+    device, form = Authenticator(origin), {"token": token}
+    with host.browser("127.0.0.10", "staff") as staff, host.browser("127.0.0.10") as public:
+        assert public.post("/activate/passkey", data=form).status_code == 403
+        created = device.create(staff.post("/activate/passkey", data=form).json()["options"])
+        assert staff.post("/activate/passkey", data=form, headers={"X-Passkey-Created": created}).is_success
+        signed = device.sign(staff.post("/login/passkey").json()["options"])
+        assert staff.post("/login/passkey", headers={PASSKEY_CREDENTIAL_KEY: signed}).is_success
+        assert staff.get("/overview").status_code == 200
+        assert public.get("/overview", headers={"Cookie": cookie_header(staff)}).status_code != 200
+
+
+def cookie_header(browser):
+    return "; ".join(f"{cookie.name}={cookie.value}" for cookie in browser.cookies.jar)
+
+
+@pytest.mark.ci
+def test_nothing_but_a_passkey_logs_in_at_the_staffs_host(host, member):
+    token = re.search(r"/activate#(\S+)", host.run("user", "add", "ben", "--invite"))[1]
+    form = {"user": "anna", "password": PASSWORD, "token": token, "new_password": PASSWORD, "repeated": PASSWORD}
+    with host.browser("127.0.0.11", "staff") as staff:
+        assert 'type="password"' not in staff.get("/login").text
+        for path in "/login", "/activate/password":
+            assert staff.post(path, data=form).status_code == 403, path
+        assert "set-cookie" not in staff.post(f"{create_link(host)}/login", data=form).headers
+        for path in "/login/staff", "/login/staff/callback?code=1":
+            assert staff.get(path).status_code == 403, path
+        assert_is_served(member)
+        csrf_token = re.search(r'name="csrf_token" value="(\w+)"', member.get("/account").text)[1]
+        shown = member.post(
+            "/account/tills", data={"name": "Till", "password": PASSWORD, "csrf_token": csrf_token}
+        )
+        pairing = {"token": re.search(r"/till/pair#([\w.-]+)", shown.text)[1]}
+        assert [browser.post("/till/pair", data=pairing).status_code for browser in (staff, member)] == [404, 200]
+        assert not staff.cookies
+        assert staff.get("/account", headers={"Cookie": cookie_header(member)}).status_code == 401
 
 
 @pytest.mark.ci

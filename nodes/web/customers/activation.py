@@ -22,7 +22,7 @@ from nodes.rpc.context import FORWARDED_FOR_KEY
 from nodes.web.customers.i18n import _
 from nodes.web.customers.pages import load_page, page
 from nodes.web.customers.problems import TRANSLATED, FormError, localize
-from nodes.web.customers.sessions import adopt_session, call_as_visitor, source_address
+from nodes.web.customers.sessions import adopt_session, call_as_visitor, refuse_if_passkeys_only, source_address
 from nodes.web.customers.state import Console, CurrentConsole
 from nodes.web.customers.trimming import LinkToken
 
@@ -65,6 +65,7 @@ async def check_link(request: Request, console: CurrentConsole, form: _Form, ori
 @router.post("/password")
 async def set_password(request: Request, console: CurrentConsole, form: _Form) -> Response:
     """Use the link to set a password. A password that is refused leaves the link valid."""
+    refuse_if_passkeys_only(console)
     checked = await _check(request, console, form)
     if form.new_password != form.repeated:
         raise FormError(_("New password: the two entries differ; type the password again in both fields"))

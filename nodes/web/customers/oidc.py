@@ -36,6 +36,7 @@ from nodes.web.customers.problems import TRANSLATED
 from nodes.web.customers.sessions import (
     adopt_session,
     login_scope,
+    refuse_if_passkeys_only,
     source_address,
 )
 from nodes.web.customers.state import Console, CurrentConsole
@@ -139,6 +140,7 @@ def _decode_login(value: str) -> tuple[str, str]:
 
 
 def _require_audience(console: Console, provider: str) -> None:
+    refuse_if_passkeys_only(console)
     if console.config.customers_only and provider == STAFF:
         raise NotFound("this console is only for customers")
 

@@ -1,7 +1,8 @@
 """Login, logout, and the session of the current request.
 
 The console leaves authorization to the gateway: each screen calls the gateway with the session's token. The only
-exception is that a customers-only console rejects all other roles itself.
+exceptions are that a customers-only console rejects all other roles itself, and a passkeys-only console all other
+logins.
 
 The console caches each session's user and role in order to render its pages. That cache grants access only while
 the gateway is unavailable, and then only to view the status of the nodes and to undo a fault
@@ -51,9 +52,10 @@ from nodes.rpc.interceptors.access_control import load_access_rules
 from nodes.security.tokens import digest_token
 from nodes.web.customers import cookies
 from nodes.web.customers.demo_users import working_demo_users
-from nodes.web.customers.i18n import ENGLISH, current_locale
+from nodes.web.customers.i18n import ENGLISH, _, current_locale
 from nodes.web.customers.links import SEND_PATH
 from nodes.web.customers.pages import page, redirect
+from nodes.web.customers.problems import TRANSLATED
 from nodes.web.customers.state import Console, CurrentConsole
 from nodes.web.customers.targets import allowed_target
 
@@ -235,6 +237,9 @@ async def current_session(request: Request, console: CurrentConsole) -> Session:
     request_notes().user = session.user
     if console.config.customers_only and session.role != "customer":  # the cookie is from another replica
         raise Unauthenticated("log in first")
+    # A cookie is valid at every replica. A passkey replaces the password, but not the login at a provider.
+    if console.config.passkeys_only and (session.provider or not session.has_passkey):
+        raise Unauthenticated("log in first")
     request.state.session, request.state.cookie = session, cookie
     if session.role != "customer" and not request.url.path.startswith(cookies.APPROVAL_PATH):
         current_locale.set(ENGLISH)  # The staff's screens are not translated, but share parts with the customers'.
@@ -319,10 +324,17 @@ def login_scope(console: Console, path: str) -> pb.SessionScope.ValueType:
     return pb.SESSION_SCOPE_CUSTOMER if is_for_customers else pb.SESSION_SCOPE_UNSPECIFIED
 
 
+def refuse_if_passkeys_only(console: Console) -> None:
+    """Raise `Problem` if this console accepts only passkeys. Call it before any other credential is checked."""
+    if console.config.passkeys_only:
+        raise Problem(403, "permission_denied", _("you can log in here only with a passkey"), cause=TRANSLATED)
+
+
 async def start_session(
     request: Request, console: Console, login: pb.LoginRequest, response: Response
 ) -> Response:
     """Log in at the gateway, and return ``response`` with the session's cookies. Raises `ClientError`."""
+    refuse_if_passkeys_only(console)
     login.scope = login_scope(console, request.url.path)
     with console.gateway.connect() as gateway:
         metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
@@ -388,6 +400,8 @@ async def report_activity(request: Request, console: CurrentConsole, _session: C
 
 async def list_providers(request: Request, console: Console) -> list[str]:
     """Return the OIDC providers at which this console's users can log in. Raises `ClientError`."""
+    if console.config.passkeys_only:
+        return []
     query = oidc_pb2.ListProvidersRequest()
     listed = await call_as_visitor(request, console, lambda gateway: gateway.oidc.ListProviders, query)
     return [each for each in listed.providers if each != STAFF or not console.config.customers_only]

@@ -76,6 +76,8 @@ async def _first(views: AsyncGenerator[WatchTillResponse, None]) -> WatchTillRes
 
 
 def _as_caller(request: Request, key: str) -> Session:
+    if request.app.state.console.config.passkeys_only:
+        raise Unauthenticated("this browser is not paired as a till")
     try:
         user = user_of_api_key(key)
     except ValueError:

@@ -204,6 +204,7 @@ def test_init_gives_a_single_bank_a_cap_only_on_request(run, tmp_path, options, 
         "--time-zone=Berlin",
         "--public-url=http://pay.example",
         "--public-url=",
+        "--staff-public-url=https://staff.example",
         "--bank=uni",
         "--bank=UNI",
         "--bank=A,B",
@@ -218,6 +219,12 @@ def test_init_names_a_wrong_option_and_writes_nothing(run, tmp_path, mistake):
     code, _, stderr = run(*REAL, mistake)
     assert code
     assert mistake.partition("=")[0] in stderr
+    assert not (tmp_path / "campus").exists()
+
+
+@pytest.mark.parametrize("url", ["https://pay.example:8443", "https://192.0.2.1", "http://staff.example"])
+def test_staff_need_a_host_name_of_their_own_at_which_passkeys_work(run, tmp_path, url):
+    assert "--staff-public-url" in run(*REAL, "--public-url=https://pay.example", f"--staff-public-url={url}")[2]
     assert not (tmp_path / "campus").exists()
 
 
