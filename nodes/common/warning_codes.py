@@ -53,6 +53,9 @@ class WarningCode(StrEnum):
     BALANCE_CHECK_OVERDUE = auto()
     RENEWAL_OVERDUE = auto()
     REVOCATIONS_OUTDATED = auto()
+    BACKUP_FAILED = auto()
+    BACKUP_MISSING = auto()
+    BACKUP_OVERDUE = auto()
 
     @classmethod
     def _missing_(cls, _: object) -> Self:

@@ -59,6 +59,7 @@ class EventCode(StrEnum):
     APPLIED = "applied"
     NOT_APPLIED = "not-applied"
     CERTIFICATE_RENEWAL = "certificate-renewal"
+    BACKUP = "backup"
 
 
 class BackupWarning(StrEnum):

@@ -214,6 +214,8 @@ class NodeStatus(Health):
     """The last output of a process that has failed."""
     faults: Sequence[Mapping[str, Any]] = ()
     """The injected faults that affect the process, as `FaultLeases.describe` returns them."""
+    backup_age_s: float | None = None
+    """For the gateway's first process, the age of the newest backup in the directory of the scheduled backups."""
 
     @property
     def is_paused(self) -> bool:

@@ -138,6 +138,19 @@ def describe_own_ledger(outside: OwnLedgerCounters) -> str:
     return f"own ledger{state}, outbox {outside['outbox']:,}{age}{redirected}"
 
 
+def describe_backup(nodes: Nodes) -> str:
+    """Return how old the last scheduled backup is, such as ``3 h``, or an empty string if there is none."""
+    return next((format_age(node.backup_age_s) for node in nodes if node.backup_age_s is not None), "")
+
+
+def format_age(age_s: float) -> str:
+    """Return an age in whole minutes, hours or days."""
+    minutes = max(0, int(age_s // 60))
+    if minutes < 60:
+        return f"{minutes} min"
+    return f"{minutes // 60} h" if minutes < 48 * 60 else f"{minutes // (24 * 60)} days"
+
+
 def seconds_since(started_at: str) -> float:
     """Return the seconds that have passed since an RFC 3339 time."""
     return (datetime.now(UTC) - datetime.fromisoformat(started_at)).total_seconds()

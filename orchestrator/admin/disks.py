@@ -5,7 +5,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from nodes.common.errors import ConfigError
 from nodes.common.files import atomic_write
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.field_types import SUPERVISED
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.topology import ClusterConfig
@@ -36,8 +38,13 @@ def explain_misplaced_backups(config: ClusterConfig, directory: Path) -> str:
     if is_beside_databases(config, directory):
         return (
             f"{directory} is on the same disk as the databases, so one failure can destroy both: mount the"
-            " backups' disk, or choose another disk with `cluster backup --into`"
+            " backups' disk, or choose another disk with `backups.directory` in cluster.yaml"
         )
+    return explain_missing_mount(folder, directory)
+
+
+def explain_missing_mount(folder: ClusterFolder, directory: Path) -> str:
+    """Return ``problem: remedy`` if the disk of ``directory`` is not mounted, or else an empty string."""
     if mount_point := find_missing_mount(folder, directory):
         return (
             f"{directory} used to be on the disk at {mount_point}: mount that disk, or delete"
@@ -54,7 +61,17 @@ def read_backup_place(folder: ClusterFolder) -> BackupPlace | None:
 
 
 def list_backup_directories(folder: ClusterFolder) -> list[Path]:
-    """Return the directories in which the cluster has written or found backups. They may no longer exist."""
+    """Return the directory in cluster.yaml, and those in which the cluster has written or found backups.
+
+    They may no longer exist.
+    """
+    directories = _read_backup_directories(folder)
+    with suppress(ConfigError):  # A new machine has no cluster.yaml yet.
+        directories += filter(None, [load_config(folder.config).backup_directory])
+    return [*dict.fromkeys(directories)]
+
+
+def _read_backup_directories(folder: ClusterFolder) -> list[Path]:
     directories = []
     with suppress(FileNotFoundError, ValueError, TypeError):
         directories = [*map(Path, json.loads(folder.backup_directories.read_bytes()))]
@@ -65,13 +82,16 @@ def list_backup_directories(folder: ClusterFolder) -> list[Path]:
 def add_backup_directory(folder: ClusterFolder, directory: Path) -> None:
     """Make later recoveries search ``directory``, unless the cluster's own disk cannot be written."""
     with suppress(OSError):
-        directories = dict.fromkeys([*list_backup_directories(folder), directory])
+        directories = dict.fromkeys([*_read_backup_directories(folder), directory])
         atomic_write(folder.backup_directories, json.dumps([*map(str, directories)]).encode())
 
 
-def record_backup_place(folder: ClusterFolder, directory: Path) -> None:
+def record_backup_place(config: ClusterConfig, directory: Path) -> None:
     """Remember the directory of a new backup. A disk that is missing stays on record until it returns."""
+    folder = config.folder
     add_backup_directory(folder, directory)
+    if config.backup_directory not in (None, directory):
+        return  # A single backup elsewhere must not make the cluster forget the disk of its daily backups.
     with suppress(OSError):  # The backup is good even if the cluster's own disk is full.
         mount_point = find_missing_mount(folder, directory) or _find_mount_point(directory)
         atomic_write(folder.backup_place, json.dumps([str(directory), str(mount_point)]).encode())

@@ -5,6 +5,7 @@ import json
 import os
 import shlex
 import shutil
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -27,7 +28,7 @@ from nodes.control.client import Nodes, SupervisorTimeout
 from nodes.core.process_names import GATEWAY
 from nodes.core.providers import STAFF, VERIFIABLE_CLAIMS, FreshLogin, Provider
 from nodes.core.roles import Role
-from nodes.presentation.status import is_down, list_warnings
+from nodes.presentation.status import format_age, is_down, list_warnings
 from nodes.security.provider_check import DURATION_MAX_S, REDIRECT_URIS_MAX, Finding, check_provider
 from nodes.storage.commit_log import list_set_aside
 from nodes.storage.errors import DatabaseError
@@ -52,6 +53,7 @@ from orchestrator.pki.certificates import RENEWAL_WINDOW, list_certificates
 from orchestrator.pki.hmac_keys import explain_lost_key, read_hmac_key
 from orchestrator.pki.key_file import unsaved_keys_warning
 from orchestrator.supervisor import preflight
+from orchestrator.supervisor.backup_monitor import check_newest_backup, find_newest_backup
 from orchestrator.supervisor.postmaster import find_programs
 
 DISK_FULL = 16 * 1024**2
@@ -168,11 +170,21 @@ def _check_commit_log(config: ClusterConfig) -> Iterator[CheckResult]:
 
 
 def _check_backups(config: ClusterConfig) -> Iterator[CheckResult]:
-    if last := read_backup_place(config.folder):
-        if problem := within_timeout(last.directory, partial(explain_misplaced_backups, config, last.directory)):
-            yield _from_message("backups", "warn", problem)
-        else:
-            yield CheckResult("backups", "ok", f"the last backup was written into {last.directory}")
+    last = read_backup_place(config.folder)
+    needs_backups = not (config.demo or config.is_test)
+    if directory := config.backup_directory or (last.directory if last else None):
+        newest_s = within_timeout(directory, partial(find_newest_backup, directory))
+        warning = check_newest_backup(directory, newest_s)
+        if misplaced := within_timeout(directory, partial(explain_misplaced_backups, config, directory)):
+            yield _from_message("backups", "warn", misplaced)
+        if warning and (config.backups or needs_backups) and (last or has_served(config)):
+            yield _from_message("backups", "warn", warning.text)
+        elif newest_s and not (warning or misplaced):
+            age = format_age(time.time() - newest_s)
+            yield CheckResult("backups", "ok", f"the last backup in {directory} is {age} old")
+    if needs_backups and not config.backups:
+        advice = "add `backups: {directory: /mnt/backups}` to cluster.yaml, and restart the cluster"
+        yield CheckResult("backups", "warn", "the supervisor neither takes nor watches any backups", advice)
 
 
 def _check_leftovers(config: ClusterConfig) -> Iterator[CheckResult]:

@@ -18,6 +18,7 @@ from nodes.presentation.status import (
     balance_check_obstacle,
     certificate_days,
     count_in_doubt,
+    describe_backup,
     describe_own_ledger,
     find_broken_links,
     find_warnings,
@@ -40,6 +41,7 @@ BANK_DOWN = 2
 IN_DOUBT_TOO_LONG = 4
 NEEDS_ATTENTION = 16
 
+_BACKUP_WARNINGS = WarningCode.BACKUP_FAILED, WarningCode.BACKUP_MISSING, WarningCode.BACKUP_OVERDUE
 _IN_DOUBT_LIMIT_S = 10
 _RENEWAL_DAYS = 30
 
@@ -107,13 +109,18 @@ def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
     Replicas and banks on other hosts may be started later, and such a bank can rebuild its ledger only once the
     gateway runs. After a recovery, or after an upgrade of a cluster with a long history, the gateway already
     serves while it rewrites its logs. A bank that has only just connected to the gateway has not had time to
-    resolve the transactions that were in doubt when it stopped, or to take part in a balance check.
+    resolve the transactions that were in doubt when it stopped, or to take part in a balance check. A backup
+    that was missed or has failed is only now being made up.
     """
 
     def is_expected(warning: NodeWarning) -> bool:
         if warning.code in (WarningCode.ACCOUNTS_PENDING, WarningCode.DATABASE_DIVERGED):
             return warning.subject in remote_banks
-        return warning.code in (WarningCode.COMMIT_LOG_BEHIND, WarningCode.TRANSACTION_LOG_BEHIND)
+        return warning.code in (
+            WarningCode.COMMIT_LOG_BEHIND,
+            WarningCode.TRANSACTION_LOG_BEHIND,
+            *_BACKUP_WARNINGS,
+        )
 
     def has_just_connected(node: NodeStatus) -> bool:
         return bool(node.connected_at) and node.checked_at - node.connected_at <= _IN_DOUBT_LIMIT_S
@@ -286,6 +293,7 @@ def summarize(nodes: Nodes) -> str:
         _describe_balance_check(nodes),
         f"{in_doubt} in doubt"
         + (f" (oldest {max(map(_oldest_in_doubt_s, leaders(nodes))):.0f} s)" if in_doubt else ""),
+        f"backup {age} old" if (age := describe_backup(nodes)) else "",
         f"faults: {faults} active" if faults else "",
     )
     return " | ".join(filter(None, parts))

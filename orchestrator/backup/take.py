@@ -13,9 +13,11 @@ forward with the gateway's decisions, and the first backup after the bank's retu
 
 import asyncio
 import shutil
+import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from datetime import UTC, datetime
 from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
@@ -31,7 +33,7 @@ from nodes.audit.reconcile import Finding, summarize_findings
 from nodes.audit.remote import DamagedNode
 from nodes.common.errors import CommandError
 from nodes.common.location import Location
-from nodes.common.lock import cluster_read_lock
+from nodes.common.lock import cluster_read_lock, file_lock
 from nodes.control.client import is_responding
 from nodes.control.codes import BackupWarning
 from nodes.core.process_names import API, GATEWAY
@@ -55,6 +57,7 @@ from orchestrator.admin.audit import (
     read_stopped,
 )
 from orchestrator.admin.client import connect_gateway
+from orchestrator.admin.disks import explain_missing_mount
 from orchestrator.backup.configuration import copy_configuration
 from orchestrator.backup.destination import Destination
 from orchestrator.config.paths import ClusterFolder
@@ -68,6 +71,7 @@ NAME_FORMAT = "%Y-%m-%dT%H-%M-%SZ"
 
 _INCONSISTENT = "no backup was made, because the databases are inconsistent"
 _ATTEMPTS = 3
+_LOCK_TIMEOUT_S = 60.0
 
 
 class BadRecords(CommandError):
@@ -84,6 +88,21 @@ class BackupResult(NamedTuple):
     report: AuditReport
     previous: Path | None
     warnings: Mapping[BackupWarning, str]
+
+
+@contextmanager
+def reserve_target(folder: ClusterFolder, directory: Path) -> Iterator[Path]:
+    """Yield the path for a new backup in the configured ``directory``, and keep other such backups waiting.
+
+    Raises `CommandError` if another backup does not finish soon, or if the directory's disk is not mounted. An
+    unattended backup would otherwise fill the disk below the mount point, and would look like a success.
+    """
+    with file_lock(folder.backup_lock, timeout_s=_LOCK_TIMEOUT_S):
+        if problem := explain_missing_mount(folder, directory):
+            raise CommandError(f"no backup was made, because {problem}")
+        while (target := directory / datetime.now(UTC).strftime(NAME_FORMAT)).exists():
+            time.sleep(0.1)  # The previous backup began in this second.
+        yield target
 
 
 def take_backup(

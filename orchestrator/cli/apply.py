@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from orchestrator.cli.options import by_option, folder_option, output_option
+from orchestrator.cli.options import by_option, folder_option, lifeline_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.errors import OUTCOME_UNKNOWN
@@ -42,9 +42,7 @@ _START_TIMEOUT_S = 30.0
     hidden=True,
     help="Wait for a gateway that was started with this ID in `--await-apply`.",
 )
-@click.option(
-    "--lifeline-fd", type=int, hidden=True, help="Exit when the pipe with this file descriptor is closed."
-)
+@lifeline_option
 @by_option
 @output_option
 @folder_option
@@ -55,7 +53,6 @@ def apply(
     add_only: bool,
     backups: Path | None,
     start_id: str,
-    lifeline_fd: int | None,
     actor: str,
     output: str,
     folder: ClusterFolder,
@@ -80,7 +77,6 @@ def apply(
     """
     from interbank import OutcomeUnknown, TlsError, Unavailable
     from interbank.errors import SnapshotExpired
-    from nodes.common.process import exit_with_parent
     from orchestrator.admin.apply import Confirm, apply_declarations, wait_for_gateway
     from orchestrator.admin.users import is_running
     from orchestrator.config.cluster_yaml import load_config
@@ -88,7 +84,6 @@ def apply(
 
     if backups and dry_run:
         raise click.UsageError("--first-start and --dry-run cannot be combined")
-    exit_with_parent(lifeline_fd)
     config = load_config(folder.config)
     try:
         if start_id:

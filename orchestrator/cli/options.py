@@ -375,3 +375,21 @@ ignore_column_option = click.option(
     help="Accept this column of the CSV file, but do not act on it. Any other column that the command does not"
     " know is an error. Repeat this option for each column.",
 )
+
+
+def _exit_with_parent(_ctx: click.Context, _option: click.Parameter, lifeline_fd: int | None) -> None:
+    if lifeline_fd is not None:
+        from nodes.common.process import exit_with_parent
+
+        exit_with_parent(lifeline_fd)
+
+
+lifeline_option = click.option(
+    "--lifeline-fd",
+    type=int,
+    hidden=True,
+    expose_value=False,
+    callback=_exit_with_parent,
+    help="Exit when the pipe with this file descriptor is closed.",
+)
+"""The option with which the supervisor runs a command, so that the command never outlives it."""

@@ -75,8 +75,8 @@ def recovery_options(command: Callable[..., None]) -> Callable[..., None]:
     metavar="DIR",
     type=_BACKUP_DIRECTORY,
     help="The backup to start from, or a directory of backups, of which the newest usable one is chosen. By"
-    " default, the command searches `backups` next to cluster.yaml, and every directory into which"
-    " `cluster backup` has written.",
+    " default, the command searches `backups` next to cluster.yaml, the `backups.directory` in that file, and"
+    " every directory into which `cluster backup` has written.",
 )
 @keys_option
 @to_option

@@ -16,6 +16,7 @@ from orchestrator.config.ledger import LedgerConfig
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.schema import (
     ApiConfig,
+    BackupsConfig,
     BankConfig,
     ConsoleConfig,
     ConsoleReplicaConfig,
@@ -99,6 +100,7 @@ def _suggest_key(key: tuple[str, ...]) -> str:
         API: ApiConfig,
         CONSOLE: ConsoleConfig,
         LEDGER: LedgerConfig,
+        "backups": BackupsConfig,
         "oidc": OidcConfig,
         "staff_oidc": OidcConfig,
         "outgoing_proxy": OutgoingProxyConfig,

@@ -40,6 +40,7 @@ URL_FILE_PARAMETERS = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
 SUPERVISED = "supervised"
 """The value of ``database`` that selects the PostgreSQL server that the supervisor runs."""
 _DURATION_MAX_S = 3600.0
+_TIME_OF_DAY = re.compile("([01]?[0-9]|2[0-3]):[0-5][0-9]")
 LOOPBACK_HOST = re.compile(r"localhost|127(\.[0-9]+){3}|::1", re.IGNORECASE)
 _RESERVED_NAMES = (API, CONSOLE, "ca", "gateway", "operator", "proxy", "shell")
 _START_LIMIT = re.compile(r"(?P<starts>[0-9]{1,4}) starts in (?P<window>\S+)")
@@ -96,11 +97,18 @@ def parse_retention(value: object) -> int | None:
     return int(value[:-1])
 
 
+def parse_time_of_day(value: object) -> str:
+    """Return one time of day on the 24-hour clock."""
+    if not (isinstance(value, str) and _TIME_OF_DAY.fullmatch(value)):
+        raise ValueError(f"{value!r} is not a time of day; write one time on the 24-hour clock, such as 03:00")
+    return value
+
+
 def parse_times(value: object) -> str:
     """Return one time of day, or a list of them, as comma-separated text."""
     times: list[object] = value if isinstance(value, list) and value else [value]
     for each in times:
-        if not (isinstance(each, str) and re.fullmatch("([01]?[0-9]|2[0-3]):[0-5][0-9]", each)):
+        if not (isinstance(each, str) and _TIME_OF_DAY.fullmatch(each)):
             raise ValueError(f"{each!r} is not a time of day; write 17:00, or a list such as ['09:00', '17:00']")
     return ",".join(map(str, times))
 

@@ -8,7 +8,7 @@ import yaml
 from nodes.common.errors import CommandError, ConfigError
 from orchestrator.config.cluster_yaml import parse_config
 from orchestrator.config.paths import CONFIG_NAME, create_files
-from orchestrator.config.schema import ApiConfig, ConsoleConfig, GatewayConfig
+from orchestrator.config.schema import ApiConfig, BackupsConfig, ConsoleConfig, GatewayConfig
 
 _FIRST_BANK_PORT = 60051
 _STAFF_ADDRESS = "localhost:5081"
@@ -23,7 +23,7 @@ _HEADER = """\
 class Installation:
     """The operator's choices, as they were typed.
 
-    Each field has the name of its key in cluster.yaml. A field that is None is left out of the file.
+    Each field is named after its key in cluster.yaml. A field that is None leaves that key at its default.
     """
 
     name: str
@@ -35,6 +35,7 @@ class Installation:
     public_url: str | None
     staff_public_url: str | None
     commit_log: str | None
+    backup_directory: str | None
     help_url: str | None
     imprint_url: str | None
     privacy_url: str | None
@@ -60,6 +61,10 @@ class Installation:
             **self._given("currency", "time_zone"),
             "second_approver": True,
             "require_staff_passkeys": True,
+            "backups": {
+                **BackupsConfig().model_dump(mode="json"),
+                **({"directory": self.backup_directory} if self.backup_directory else {}),
+            },
             "gateway": {"address": GatewayConfig().address, **self._given("commit_log")},
             "banks": {
                 bank: {"address": f"localhost:{port}", **self._given("ceiling", "net_debit_cap")}
@@ -83,5 +88,5 @@ class Installation:
 
 def _option_for(key: str) -> str:
     """Return the option that supplied a key such as ``banks.UNI.ceiling``. Only banks' names become keys."""
-    name = key.rpartition(".")[2]
+    name = "backup_directory" if key == "backups.directory" else key.rpartition(".")[2]
     return f"--{name.replace('_', '-')}" if name in {field.name for field in fields(Installation)} else "--bank"

@@ -361,6 +361,15 @@ class ClusterFolder:
         return self.state / "backup-place.json"
 
     @property
+    def backup_lock(self) -> Path:
+        """The lock that a backup holds while it writes into the directory from cluster.yaml."""
+        return self.state / "backup.lock"
+
+    def job_record(self, name: str) -> Path:
+        """Return the file in which the supervisor records the last runs of a scheduled job."""
+        return self.state / f"{name}.job.json"
+
+    @property
     def backup_directories(self) -> Path:
         """The file that lists every directory of backups. A recovery needs it when ``state`` is lost."""
         return self.logs / "backup-directories.json"

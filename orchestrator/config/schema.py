@@ -57,6 +57,7 @@ from orchestrator.config.field_types import (
     parse_rate_limit,
     parse_retention,
     parse_start_limit,
+    parse_time_of_day,
     parse_times,
     require,
     validate_path,
@@ -651,6 +652,23 @@ class SettlementConfig(Section):
     """
 
 
+class BackupsConfig(Section):
+    """Where and when the supervisor backs up the cluster. A plain `cluster backup` uses the same settings."""
+
+    directory: Annotated[Path, BeforeValidator(validate_path)] = Path("backups")
+    """The directory for the backups, which should be on a different disk from the databases, and which no other
+    cluster should use. A relative path starts from the directory of cluster.yaml. The default is `backups`.
+    """
+    at: Annotated[str, BeforeValidator(parse_time_of_day)] = "03:00"
+    """The time of the daily backup, on the 24-hour clock in the cluster's `time_zone`. A missed backup is made up
+    when the cluster next starts. The default is `"03:00"`.
+    """
+    keep: Annotated[int, BeforeValidator(parse_count)] = 14
+    """How many backups are kept. After a successful backup, the older ones are deleted, together with the part of
+    the commit log that only they needed. Write a whole number from 1 to 999999999. The default is `14`.
+    """
+
+
 class RestartConfig(Section):
     """How the supervisor, the background process that `cluster up` starts, restarts a node that has exited."""
 
@@ -810,6 +828,11 @@ class ClusterSettings(Section):
     """How long the nodes keep the compressed archives of the transaction log (`logs/transactions.json`) and of the
     audit logs. Write a number of days from `1d` to `99999d`, such as `400d`, or `forever`. The databases keep
     every payment regardless of this key. The default is `forever`.
+    """
+    backups: BackupsConfig | None = None
+    """The settings of the daily backups, such as `{directory: /mnt/backups}`. A change takes effect when the
+    cluster restarts. An exported cluster ignores this section, because it has a backup timer of its own. If you
+    omit the section, the supervisor takes no backups.
     """
     settlement: SettlementConfig = SettlementConfig()
     """The schedule on which the gateway closes settlement windows, such as `{close_at: "17:00"}` or

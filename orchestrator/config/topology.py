@@ -202,6 +202,11 @@ class ClusterConfig(ClusterSettings):
         """The directory that contains the commit logs of all gateway processes."""
         return self.folder.root / self.gateway.commit_log
 
+    @property
+    def backup_directory(self) -> Path | None:
+        """The directory of the supervisor's backups, or None if it takes none."""
+        return self.folder.root / self.backups.directory if self.backups and not self.deployment else None
+
     def commit_log(self, member: str, folder: ClusterFolder | None = None) -> Path:
         """Return the directory of the commit log of one gateway process.
 

@@ -39,7 +39,7 @@ _COMMIT_LOG = r"\d+\.log(\.\d+)?(\.zst)?|head|owner|revocations|set-aside-\d+"
 _DATABASE = r"\.db(\.(before-recovery-\d+|recovering|migrated|damaged|lock|.+\.delivering))*(-wal|-shm|-journal)?"
 _STATE = (
     rf"{_PROCESS}({_DATABASE}|\.certs|\.url|\.from-backup|\.maintenance\.lock|-ledger)|postgres|failpoints"
-    r"|(up|supervisor)\.lock|control\.sock|(links|deployment|backup-place)\.json|passkey-hosts"
+    r"|(up|supervisor|backup)\.lock|control\.sock|(links|deployment|backup-place|.+\.job)\.json|passkey-hosts"
     rf"|{_DROPPED}|shell_history|unfinished|shop\.sqlite(-\w+)?"
     r"|restoring|restored|replaced|before-restore-\d+|configuration\.part|cluster-backup-\w+\.part"
 )

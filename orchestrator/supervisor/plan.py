@@ -12,6 +12,7 @@ from typing import Any, Self
 from nodes.control.node_status import NodeSpec
 from orchestrator.config.links import Link
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.supervisor.jobs import Job
 from orchestrator.supervisor.restart_policy import RestartPolicy
 
 
@@ -24,7 +25,7 @@ class Plan:
     """The nodes in the order in which they start, with the gateway first."""
     policy: RestartPolicy
     health_check_command: list[str]
-    renewal_command: list[str]
+    jobs: list[Job]
     apply_command: list[str] = field(default_factory=list)
     is_test: bool = False
     links: list[Link] = field(default_factory=list)
@@ -32,6 +33,8 @@ class Plan:
     proxy_command: list[str] = field(default_factory=list)
     settings: dict[str, Any] = field(default_factory=dict)
     """The cluster-wide settings at the start, from which later commands detect configuration drift."""
+    backup_directory: str = ""
+    """The directory into which the job ``backup`` writes. Empty if there is no such job."""
 
     @property
     def folder(self) -> ClusterFolder:
@@ -60,6 +63,7 @@ class Plan:
         """Parse the result of `to_json`."""
         fields = json.loads(data)
         fields["nodes"] = [NodeSpec(**node) for node in fields["nodes"]]
+        fields["jobs"] = [Job(**job) for job in fields["jobs"]]
         fields["policy"] = RestartPolicy(**fields["policy"])
         fields["links"] = [Link(**link) for link in fields["links"]]
         return cls(**fields)

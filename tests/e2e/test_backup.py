@@ -1,6 +1,7 @@
 """A backup taken under load is consistent, and a cluster continues from it in a new folder."""
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.shell.session import connect
 from tests.e2e.load import Customers
 from tests.support.running_cluster import RunningCluster
+from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
 
@@ -45,3 +47,23 @@ def test_a_cluster_continues_in_a_new_folder_from_a_backup_taken_under_load(clus
         restored.shell("alice", "pay bob@HDFC 10 from ICICI")
         report = json.loads(restored.run("audit", "-o", "json").stdout)
         assert (report["findings"], report["decisions"]) == ([], saved["decisions"] + 1)
+
+
+def test_the_supervisor_takes_a_backup_and_notices_when_it_is_deleted(tmp_path):
+    def status():
+        return json.loads(cluster.run("status", "-o", "json", expect=None).stdout)
+
+    def warnings():
+        return [warning["code"] for warning in status()["coded_warnings"]]
+
+    with RunningCluster(tmp_path / "cluster", has_sbi=False) as cluster:
+        with (cluster.folder / "cluster.yaml").open("a") as file:
+            file.write(f"\nbackups: {{directory: {tmp_path}/nas}}\n")
+        cluster.run("up")
+        wait_until(lambda: status()["nodes"][0]["backup_age_s"] is not None, "the first backup exists")
+        wait_until((cluster.folder / "state/backup.job.json").exists, "its command has exited")
+        shutil.rmtree(tmp_path / "nas")
+        wait_until(lambda: "backup_missing" in warnings(), "the backup is missed")
+        cluster.run("up")
+        cluster.run("backup")
+        wait_until(lambda: not warnings(), "the warning ends")

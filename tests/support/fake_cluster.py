@@ -33,7 +33,7 @@ class FakeCluster:
         self.socket = self.folder.control_socket
         self.specs = {name: _node_spec(name, node_flags) for name, node_flags in flags.items()}
         health_check = [sys.executable, "-S", str(HERE / "fake_health_check.py")]
-        self.plan = Plan(str(root), list(self.specs.values()), policy, health_check, ["true"])
+        self.plan = Plan(str(root), list(self.specs.values()), policy, health_check, [])
         self.daemons: list[subprocess.Popen[bytes]] = []
 
     def write_config(self, *extra_banks: str) -> None:

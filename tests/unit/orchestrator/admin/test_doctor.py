@@ -42,7 +42,7 @@ def folder(tmp_path):
     """Return the folder of a cluster that was up once and has nothing wrong with it."""
     address = f"{{address: localhost:{reserve_port()}}}"
     (tmp_path / "cluster.yaml").write_text(
-        f"gateway: {{address: localhost:{reserve_port()}}}\nbanks: {{HDFC: {address}}}\n"
+        f"gateway: {{address: localhost:{reserve_port()}}}\nbanks: {{HDFC: {address}}}\nbackups: {{}}\n"
     )
     write_user(tmp_path, HASH)
     folder = ClusterFolder(tmp_path)
@@ -68,6 +68,14 @@ def run(folder, *words):
 def test_a_healthy_cluster_passes(folder):
     assert problems(folder) == []
     assert run(folder).exit_code == 0
+
+
+def test_a_real_cluster_without_scheduled_backups_is_told_so_but_a_demo_is_not(folder):
+    folder.config.write_text(settings := folder.config.read_text().replace("backups: {}\n", ""))
+    assert [result.check for result in problems(folder)] == ["backups"]
+    for line in ("demo: true", "profile: test"):
+        folder.config.write_text(settings + line)
+        assert "backups" not in [result.check for result in problems(folder)]
 
 
 def test_leftovers_are_listed_with_their_sizes_and_a_command_that_deletes_them(folder):
@@ -275,9 +283,12 @@ def test_a_provider_that_cannot_be_used_or_has_a_weakened_check_is_reported(fold
 
 
 @pytest.mark.slow
-def test_a_commit_log_on_the_disk_of_the_databases_is_reported(folder, monkeypatch):
+def test_a_commit_log_and_backups_on_the_disk_of_the_databases_are_reported(folder, monkeypatch):
     monkeypatch.setattr("orchestrator.admin.disks._find_device", lambda _: 1)
-    assert [(result.check, result.status) for result in problems(folder)] == [("commit log", "warn")]
+    assert [(result.check, result.status) for result in problems(folder)] == [
+        ("commit log", "warn"),
+        ("backups", "warn"),
+    ]
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """Which backup counts as the newest, which backups `--keep` deletes, and whether they are on the right disk."""
 
 import json
+import os
 import shutil
 import time
 from pathlib import Path
@@ -129,6 +130,50 @@ def test_a_link_into_a_disk_that_is_not_mounted_is_reported_and_nothing_is_creat
     with pytest.raises(CommandError, match="mnt/backups"):
         back_up(folder, "monday")
     assert not (tmp_path / "mnt").exists()
+
+
+def configure(folder, settings):
+    folder.config.write_text(f"{folder.config.read_text()}backups: {settings}\n")
+
+
+def test_a_plain_backup_and_a_recovery_use_the_settings(folder):
+    configure(folder, "{directory: nas, keep: 2}")
+    taken = [run_backup(folder)[0] for _ in range(3)]
+    assert sorted((folder.root / "nas").iterdir()) == taken[1:]
+    folder.backup_directories.unlink()
+    assert lose_the_databases_and_recover(folder).backup == str(taken[-1])
+
+
+def test_the_settings_delete_nothing_in_another_directory(folder):
+    configure(folder, "{directory: nas, keep: 1}")
+    older = take(folder, 2001)
+    run_backup(folder, "--into", folder.backups)
+    assert older.exists()
+
+
+def test_no_backup_is_written_below_the_mount_point_of_the_configured_disk(folder, tmp_path):
+    configure(folder, f"{{directory: {tmp_path}/mnt/backups}}")
+    with Disk(tmp_path / "mnt") as disk:
+        run_backup(folder)
+        run_backup(folder, tmp_path / "elsewhere")
+        disk.unmount()
+        assert CliRunner().invoke(backup_command, [f"--file={folder.config}"]).exit_code == 1
+        assert not list(disk.path.iterdir())
+        disk.mount()
+        run_backup(folder)
+
+
+@pytest.mark.parametrize("is_configured", [False, True])
+def test_doctor_warns_about_an_old_or_deleted_backup(folder, monkeypatch, is_configured):
+    monkeypatch.setattr("orchestrator.admin.disks._find_device", hash)
+    if is_configured:
+        configure(folder, "{directory: nas}")
+    backup, _ = run_backup(folder)
+    assert diagnose(folder) == "ok"
+    os.utime(backup / "backup.json", (time.time() - 2 * 86_400,) * 2)
+    assert diagnose(folder) == "warn"
+    shutil.rmtree(backup)
+    assert diagnose(folder) == "warn"
 
 
 def test_backup_and_doctor_warn_about_a_backup_beside_the_databases(folder, tmp_path):

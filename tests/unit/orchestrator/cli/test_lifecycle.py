@@ -196,6 +196,12 @@ def test_init_gives_a_single_bank_a_cap_only_on_request(run, tmp_path, options, 
     assert load_config(tmp_path / "campus/cluster.yaml").banks["UNI"].net_debit_cap == cap
 
 
+@pytest.mark.parametrize(("options", "directory"), [([], "campus/backups"), (["--backup-directory=nas"], "nas")])
+def test_init_schedules_the_backups_of_an_installation(run, tmp_path, options, directory):
+    assert run(*REAL, *options)[0] == 0
+    assert load_config(tmp_path / "campus/cluster.yaml").backup_directory == tmp_path / directory
+
+
 @pytest.mark.parametrize(
     "mistake",
     [

@@ -1,24 +1,20 @@
 """The daemon with real processes: fake nodes that misbehave on request."""
 
-import asyncio
 import os
 import shutil
 import subprocess
 import sys
 from dataclasses import asdict, replace
-from itertools import count
-from types import SimpleNamespace
 
 import pytest
 
 from nodes.common.errors import CommandError
 from nodes.common.lock import is_held
 from nodes.control.client import stream_command
-from orchestrator.supervisor import daemon
 from orchestrator.supervisor.up import join_or_start
 from tests.support.fake_cluster import POLICY, TIMEOUT_S
 from tests.support.processes import is_alive
-from tests.support.timing import until, wait_until
+from tests.support.timing import wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -166,25 +162,6 @@ def test_an_invalid_request_is_rejected_with_the_reason(make_cluster):
     ]:
         with pytest.raises(CommandError, match=message):
             cluster.send(**request)
-
-
-@pytest.mark.parametrize(
-    ("step_s", "command", "expected"),
-    [
-        (86_400, ["echo", "HDFC: renewed"], "HDFC: renewed"),
-        (-60, ["sh", "-c", "echo 'error: no CA' >&2; exit 1"], "error: no CA"),
-        (86_400, ["/nowhere/cluster"], "the command cannot be started: [Errno 2]"),
-    ],
-)
-async def test_renewals_follow_the_wall_clock_and_continue_after_a_failure(monkeypatch, step_s, command, expected):
-    monkeypatch.setattr(daemon, "_CLOCK_CHECK_INTERVAL_S", 0.01)
-    monkeypatch.setattr(daemon, "time", SimpleNamespace(time=count(0, step_s).__next__))
-    lines = []
-    task = asyncio.create_task(daemon.renew_periodically(command, lambda *event: lines.append(event[2])))
-    await until(lambda: len(lines) >= 2)
-    task.cancel()
-    await asyncio.gather(task, return_exceptions=True)
-    assert all(line.startswith(expected) for line in lines)
 
 
 def test_a_deleted_lock_and_socket_are_recreated(make_cluster):

@@ -1,0 +1,134 @@
+"""Scheduled jobs. A job is an ordinary `cluster` command, which the supervisor runs at low priority.
+
+- A job is due when its schedule says so, and whenever the clock has been set back to before its last run.
+- A run that fails or is killed is repeated after a growing delay, and the runs of one job never overlap.
+- A daily job's `JobRecord` survives a restart, so a missed or interrupted run is made up at the next start.
+
+Schedules follow the wall clock, so they include any time during which the machine is suspended.
+"""
+
+import asyncio
+import json
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from datetime import datetime, timedelta
+from zoneinfo import ZoneInfo
+
+from nodes.common.files import atomic_write
+from nodes.common.polling import until_tick_s
+from nodes.control.codes import EventCode
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.output.errors import AUDIT_FAILED, OK
+from orchestrator.supervisor.events import RecordEvent
+from orchestrator.supervisor.process import run_command
+
+_CLOCK_CHECK_INTERVAL_S = 4.0
+_START_DELAY_MAX_S = 300.0
+_RETRY_DELAY_S = 30.0
+_RETRY_DELAY_MAX_S = 3600.0
+_DURATION_MAX_S = 12 * 3600.0
+_WEEK_S = 6.5 * 86_400
+"""Half a day short, so that the seventh daily run counts however late the first one began."""
+_NICENESS = 10
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A command and its schedule, which is either ``at`` or ``interval_s``."""
+
+    name: str
+    """The `EventCode` under which the command's output is recorded."""
+    command: list[str]
+    """The command line, which must accept ``--lifeline-fd``."""
+    interval_s: float = 0.0
+    """The time between two runs, and between the supervisor's start and the first run."""
+    at: str = ""
+    """The time of the daily run in ``time_zone``, such as ``03:00``. A job that has never run is due at once."""
+    time_zone: str = "UTC"
+    weekly_options: list[str] = field(default_factory=list)
+    """The options that are added to the first run, and then to one run a week."""
+
+    def is_due(self, done_s: float, now_s: float) -> bool:
+        """Return whether the job must run, if its last completed run began at ``done_s``. Both are Unix times."""
+        if not self.at:
+            return not 0 <= now_s - done_s < self.interval_s
+        hour, minute = map(int, self.at.split(":"))
+        today = datetime.fromtimestamp(now_s, ZoneInfo(self.time_zone))
+        today = today.replace(hour=hour, minute=minute, second=0, microsecond=0, fold=0)
+        scheduled = today if today.timestamp() <= now_s else today - timedelta(days=1)
+        return not scheduled.timestamp() <= done_s <= now_s
+
+
+@dataclass(frozen=True, slots=True)
+class JobRecord:
+    """What the supervisor remembers of a job's runs. The times are Unix times, and 0 means never."""
+
+    done_s: float = 0.0
+    """When the last completed run began."""
+    weekly_done_s: float = 0.0
+    ended_s: float = 0.0
+    error: str = ""
+    """What went wrong in the run that ended at ``ended_s``, or an empty string."""
+
+
+class JobRunner:
+    """Runs one job on its schedule. The command exits when ``lifeline_fd`` is closed."""
+
+    def __init__(self, job: Job, folder: ClusterFolder, record_event: RecordEvent, lifeline_fd: int) -> None:
+        self._job = job
+        self._path = folder.job_record(job.name)
+        self._record_event = record_event
+        self._lifeline_fd = lifeline_fd
+        self.record = JobRecord() if job.at else JobRecord(done_s=time.time())
+        if job.at:
+            with suppress(OSError, ValueError, TypeError):  # Without its record, the job is due.
+                self.record = JobRecord(**json.loads(self._path.read_bytes()))
+
+    async def run(self, is_cluster_ready: Callable[[], bool]) -> None:
+        """Run the job whenever it is due, until the task is cancelled.
+
+        A daily job first waits for the cluster to start, but not for long, because a node may stay down.
+        """
+        deadline_s = time.monotonic() + _START_DELAY_MAX_S
+        while self._job.at and not is_cluster_ready() and time.monotonic() < deadline_s:  # noqa: ASYNC110
+            await asyncio.sleep(until_tick_s(_CLOCK_CHECK_INTERVAL_S))
+        delay_s = _RETRY_DELAY_S
+        while True:
+            if self._job.is_due(self.record.done_s, time.time()) and not await self._run_once():
+                await asyncio.sleep(delay_s)
+                delay_s = min(2 * delay_s, _RETRY_DELAY_MAX_S)
+            else:
+                delay_s = _RETRY_DELAY_S
+                await asyncio.sleep(until_tick_s(_CLOCK_CHECK_INTERVAL_S))
+
+    async def _run_once(self) -> bool:
+        """Run the command, and return whether it has completed."""
+        job, began_s = self._job, time.time()
+        is_weekly = not 0 <= began_s - self.record.weekly_done_s < _WEEK_S
+        options = [*(job.weekly_options if is_weekly else ()), "--lifeline-fd", str(self._lifeline_fd)]
+        try:
+            async with asyncio.timeout(_DURATION_MAX_S):
+                code, lines = await run_command([*job.command, *options], self._lifeline_fd, niceness=_NICENESS)
+        except TimeoutError:
+            code, lines = -1, ["error: the command did not finish, and was killed"]
+        if code != OK and not lines:
+            lines = ["error: the command was killed" if code < 0 else f"error: exit code {code}"]
+        # A repetition would not cure an audit's finding, and could hide it.
+        is_done = code in (OK, AUDIT_FAILED)
+        self.record = replace(self.record, ended_s=time.time(), error="" if code == OK else _find_cause(lines))
+        if is_done:
+            weekly_done_s = began_s if is_weekly else self.record.weekly_done_s
+            self.record = replace(self.record, done_s=began_s, weekly_done_s=weekly_done_s)
+        if job.at:
+            with suppress(OSError):  # At worst, the next supervisor repeats the run.
+                atomic_write(self._path, json.dumps(asdict(self.record)).encode())
+        for line in lines:
+            self._record_event("", EventCode(job.name), line)
+        return is_done
+
+
+def _find_cause(lines: list[str]) -> str:
+    causes = [line.partition(": ")[2] for line in lines if line.startswith(("error: ", "warning: "))]
+    return "; ".join(causes) or lines[-1]
