@@ -831,8 +831,8 @@ class ClusterSettings(Section):
     """
     backups: BackupsConfig | None = None
     """The settings of the daily backups, such as `{directory: /mnt/backups}`. A change takes effect when the
-    cluster restarts. An exported cluster ignores this section, because it has a backup timer of its own. If you
-    omit the section, the supervisor takes no backups.
+    cluster restarts. An export uses `keep` and, except for Docker Compose, `at`, but has a directory of its own.
+    If you omit this section, the supervisor takes no backups.
     """
     settlement: SettlementConfig = SettlementConfig()
     """The schedule on which the gateway closes settlement windows, such as `{close_at: "17:00"}` or

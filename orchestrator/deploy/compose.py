@@ -29,7 +29,7 @@ from orchestrator.deploy.containers import (
     scrape,
 )
 from orchestrator.deploy.firewall import FIREWALL_SCRIPT, firewall_script, list_callers
-from orchestrator.deploy.operator_files import BACKUP_ARGUMENTS, FIRST_START_ARGUMENTS, operator_files
+from orchestrator.deploy.operator_files import FIRST_START_ARGUMENTS, backup_arguments, operator_files
 from orchestrator.deploy.processes import (
     BACKUPS_PATH,
     Process,
@@ -97,7 +97,7 @@ def export_compose(config: ClusterConfig, target: Path, image: str) -> list[str]
         volumes={process.name: _list_volumes(process) for process in processes},
         recoveries=list(_describe_recoveries(config, processes)),
         backups_path=BACKUPS_PATH,
-        backup=shlex.join(BACKUP_ARGUMENTS),
+        backup=shlex.join(backup_arguments(config)),
         first_start=shlex.join(FIRST_START_ARGUMENTS),
         ports=ports,
         databases=databases,

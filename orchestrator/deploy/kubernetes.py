@@ -18,7 +18,7 @@ from orchestrator.deploy.containers import (
     scrape,
 )
 from orchestrator.deploy.firewall import list_callers
-from orchestrator.deploy.operator_files import BACKUP_ARGUMENTS, FIRST_START_ARGUMENTS, operator_files
+from orchestrator.deploy.operator_files import FIRST_START_ARGUMENTS, backup_arguments, operator_files
 from orchestrator.deploy.processes import BACKUPS_PATH, Files, Process, describe_process, render, write_export
 from orchestrator.deploy.recovery import recovery_arguments
 
@@ -72,7 +72,7 @@ def export_kubernetes(config: ClusterConfig, target: Path, image: str, namespace
             image=image,
             BACKUP_KEY=_BACKUP_KEY,
             BACKUPS_PATH=BACKUPS_PATH,
-            BACKUP_ARGUMENTS=list(BACKUP_ARGUMENTS),
+            backup_arguments=backup_arguments(config),
             FIRST_START_ARGUMENTS=FIRST_START_ARGUMENTS,
             **CONTAINER,
         )

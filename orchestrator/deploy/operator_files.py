@@ -17,6 +17,7 @@ from interbank.tls import is_issued_by
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from orchestrator.config.paths import CONFIG_NAME, ClusterFolder, Deployment
+from orchestrator.config.schema import BackupsConfig
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.deploy.processes import BACKUPS_PATH, Files
 from orchestrator.deploy.remote_host import mark_deployed
@@ -32,12 +33,16 @@ from orchestrator.pki.x509 import (
     valid_from,
 )
 
-BACKUP_ARGUMENTS = ("backup", "--into", str(BACKUPS_PATH), "--keep", "14")
 FIRST_START_ARGUMENTS = ("apply", "--first-start", str(BACKUPS_PATH), "--by", "deployment")
 _SETTINGS = "settings.json.gz"
 _RENEWED = ".operator.crt"
 _SECRET_BYTES_MAX = 900_000
 """Kubernetes limits a Secret to 1 MiB."""
+
+
+def backup_arguments(config: ClusterConfig) -> list[str]:
+    """Return the arguments of a deployment's scheduled backup, which goes where its recovery jobs look."""
+    return ["backup", "--into", str(BACKUPS_PATH), "--keep", str((config.backups or BackupsConfig()).keep)]
 
 
 def operator_files(config: ClusterConfig, addresses: Mapping[str, str]) -> Files:

@@ -18,7 +18,7 @@ from orchestrator.deploy.checks import (
     select_for_firewall,
 )
 from orchestrator.deploy.firewall import FIREWALL_SCRIPT, firewall_script, list_callers
-from orchestrator.deploy.operator_files import BACKUP_ARGUMENTS, FIRST_START_ARGUMENTS
+from orchestrator.deploy.operator_files import FIRST_START_ARGUMENTS, backup_arguments
 from orchestrator.deploy.processes import (
     BACKUPS_PATH,
     Files,
@@ -127,7 +127,7 @@ def _operator_units(config: ClusterConfig) -> Files:
     """Return the units that run in the cluster directory, so that no node's host needs the operator's key."""
     files = renewal_timer(config)
     for name, purpose, arguments in (
-        ("backup", "Back up", BACKUP_ARGUMENTS),
+        ("backup", "Back up", backup_arguments(config)),
         ("first-start", "Load the first users and banks of", FIRST_START_ARGUMENTS),
     ):
         files[f"interbank-{name}.service"] = render(

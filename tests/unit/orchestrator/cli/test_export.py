@@ -134,6 +134,22 @@ def test_every_pod_has_its_files_its_volumes_and_its_own_address(export, tmp_pat
     assert load_config(tmp_path / "cluster.yaml").deployment.namespace == "money"
 
 
+@pytest.mark.parametrize(
+    ("target", "expected"),
+    [
+        ("compose", ["--keep 9"]),
+        ("kubernetes", ['"--keep", "9"', 'schedule: "8 4 * * *"\n  timeZone: "Europe/Berlin"\n']),
+        ("systemd", ["--keep 9", "OnCalendar=04:08 Europe/Berlin\n"]),
+    ],
+)
+def test_the_scheduled_backup_follows_the_settings(export, tmp_path, target, expected):
+    (tmp_path / "cluster.yaml").write_text(CONFIG + "backups: {at: '04:08', keep: 9}\n")
+    files = [path for path in export(target).rglob("*") if path.suffix in (".yaml", ".timer", ".service")]
+    text = "".join(path.read_text() for path in files)
+    assert [part for part in expected if part not in text] == []
+    assert all(list(yaml.safe_load_all(path.read_text())) for path in files if path.suffix == ".yaml")
+
+
 def test_each_unit_has_its_own_user_and_directories_and_no_bank_gets_the_backup_key(export, tmp_path):
     out, users = export("systemd", "--python", "/srv/python"), set()
     for name in ("gateway-1", "gateway-2", "hdfc", "sbi", "api", "console"):
