@@ -62,6 +62,7 @@ def test_the_supervisor_takes_a_backup_and_notices_when_it_is_deleted(tmp_path):
         cluster.run("up")
         wait_until(lambda: status()["nodes"][0]["backup_age_s"] is not None, "the first backup exists")
         wait_until((cluster.folder / "state/backup.job.json").exists, "its command has exited")
+        assert "backup" in status()["summary"]
         shutil.rmtree(tmp_path / "nas")
         wait_until(lambda: "backup_missing" in warnings(), "the backup is missed")
         cluster.run("up")

@@ -11,6 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from nodes.common.errors import CommandError
+from nodes.common.lock import file_lock
 from nodes.recovery.options import RecoveryOptions
 from orchestrator.admin.doctor import run_checks
 from orchestrator.backup.recover_cluster import recover_cluster
@@ -142,6 +143,14 @@ def test_a_plain_backup_and_a_recovery_use_the_settings(folder):
     assert sorted((folder.root / "nas").iterdir()) == taken[1:]
     folder.backup_directories.unlink()
     assert lose_the_databases_and_recover(folder).backup == str(taken[-1])
+
+
+def test_two_backups_with_the_settings_never_overlap(folder, monkeypatch):
+    monkeypatch.setattr("orchestrator.backup.take._LOCK_TIMEOUT_S", 0)
+    configure(folder, "{directory: nas}")
+    with file_lock(folder.backup_lock):
+        assert CliRunner().invoke(backup_command, [f"--file={folder.config}"]).exit_code == 1
+    assert not (folder.root / "nas").exists()
 
 
 def test_the_settings_delete_nothing_in_another_directory(folder):
