@@ -39,10 +39,19 @@ _LIMITED_TRANSFERS = NEW_DEBITS & TRANSFERS
 
 
 class UserLimits(Record, frozen=True):
-    """A user's spending limits across all banks, in minor units. None means unlimited."""
+    """A user's spending limits across all banks, in minor units. None means that a limit is not set."""
 
     per_payment_minor: int | None = None
     per_day_minor: int | None = None
+
+    def overridden_by(self, own: "UserLimits | None") -> "UserLimits":
+        """Return the limits that apply to a user who has the limits ``own``, if these are the defaults."""
+        if own is None:
+            return self
+        return UserLimits(
+            self.per_payment_minor if own.per_payment_minor is None else own.per_payment_minor,
+            self.per_day_minor if own.per_day_minor is None else own.per_day_minor,
+        )
 
 
 class Limiter:

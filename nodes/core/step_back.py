@@ -7,8 +7,10 @@ Each function takes a record as it was at the chosen time (``then``) and at the 
 neither is preferred. A password that was changed in between is therefore lost in both versions.
 """
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 from enum import StrEnum, auto
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -59,9 +61,19 @@ def _lower(*limits: int | None) -> int | None:
     return min((limit for limit in limits if limit is not None), default=None)
 
 
-def _limits(then: User, now: User) -> UserLimits | None:
+def _limits(then: User, now: User, defaults: UserLimits) -> UserLimits | None:
+    # A user's own limit is a grant if it exceeds the default, so compare the limits that were in force.
+    def choose_lower(name: str) -> int | None:
+        def in_force(own: UserLimits) -> float:
+            limit_minor = getattr(defaults.overridden_by(own), name)
+            return math.inf if limit_minor is None else limit_minor
+
+        return getattr(min(first, last, key=in_force), name)
+
     first, last = then.limits or NO_LIMITS, now.limits or NO_LIMITS
-    lower = UserLimits(*(_lower(getattr(first, name), getattr(last, name)) for name in first.__struct_fields__))
+    lower = UserLimits(*map(choose_lower, first.__struct_fields__))
+    if lower == NO_LIMITS != first:
+        return None
     return then.limits if lower == first else lower
 
 
@@ -133,7 +145,6 @@ _USER_RULES: Mapping[str, Callable[[User, User], Any]] = {
     "locked_at_us": _locked_at_us,
     "secured_at_us": lambda then, now: max(then.secured_at_us, now.secured_at_us),
     "declared": _declared,
-    "limits": _limits,
     "accounts": _accounts,
     "merchant": _merchant,
     # These fields allow nothing.
@@ -142,12 +153,13 @@ _USER_RULES: Mapping[str, Callable[[User, User], Any]] = {
         for name in ("name", "credential_version", "changed_at_us", "changed_by", "set_at_us", "fingerprint")
     },
 }
-"""How each field of `User` goes back. A field that is missing here makes every step back fail."""
+"""How each field of `User` except ``limits`` goes back. A field that is missing makes every step back fail."""
 
 
-def take_user_back(then: User, now: User, now_us: int) -> User:
+def take_user_back(then: User, now: User, now_us: int, default_limits: UserLimits) -> User:
     """Return the record of a user after going back. If it differs from ``then``, pass it to `stamp`."""
-    user = User(**{name: _USER_RULES[name](then, now) for name in User.__struct_fields__})
+    rules = {**_USER_RULES, "limits": partial(_limits, defaults=default_limits)}
+    user = User(**{name: rules[name](then, now) for name in User.__struct_fields__})
     if then.role != now.role and user.is_enabled:  # Each role can do something that the other roles cannot.
         user = lock(user, now_us)
     if not _has_login(user) and (_has_login(now) or now.activation) and then != now:
@@ -155,13 +167,13 @@ def take_user_back(then: User, now: User, now_us: int) -> User:
     return user
 
 
-def reserve_name(now: User, declared: Declaration | None, now_us: int) -> User:
+def reserve_name(now: User, declared: Declaration | None, now_us: int, default_limits: UserLimits) -> User:
     """Return a record without any access for a user who was added later, and whom users.json would add again.
 
     Without such a record, the next start would give the user the file's role and password.
     """
-    blank = User(now.name, Role.CUSTOMER, "", "", limits=now.limits, declared=declared)
-    return take_user_back(blank, now, now_us)
+    blank = User(now.name, Role.CUSTOMER, "", "", declared=declared)
+    return take_user_back(blank, now, now_us, default_limits)
 
 
 def _has_login(user: User) -> bool:

@@ -172,7 +172,7 @@ def list_values(old: User | None, new: User, currency: str) -> list[str]:
     """Return a line with the old and the new value of each changed field, except the password and the status."""
 
     def amount(minor: int | None) -> str:
-        return "unlimited" if minor is None else format_amount(minor, currency)
+        return "the default" if minor is None else format_amount(minor, currency)
 
     def show(value: object) -> str:
         match value:

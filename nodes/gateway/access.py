@@ -8,6 +8,8 @@ from interbank.v1 import operator_pb2 as pb
 from nodes.common.clock import clock
 from nodes.common.outgoing_proxy import Proxy
 from nodes.common.warning_codes import WarningCode, add_warning
+from nodes.core.limits import UserLimits
+from nodes.core.registry import NO_LIMITS
 from nodes.gateway.auth.api_keys import ApiKeyVerifier
 from nodes.gateway.auth.authenticator import Authenticator
 from nodes.gateway.auth.login_limiter import LoginLimiter
@@ -42,12 +44,14 @@ class Access:
         currency: str,
         passkeys: PasskeySettings,
         *,
+        default_limits: UserLimits = NO_LIMITS,
         proxy: Proxy | None = None,
         clock: Callable[[], float] = clock.now_s,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self.registry = registry
         self.currency = currency
+        self.default_limits = default_limits
         # Authenticating a read can write, which must neither wait in the reader's queue nor be refused.
         query = engine.query_at_once
         self.sessions = SessionStore(
@@ -73,7 +77,7 @@ class Access:
         self._membership = engine.banks
         self._banks = banks
         self._loss = ""
-        self._limits = ConfiguredLimits(engine.coordinator.limiter, currency)
+        self._limits = ConfiguredLimits(engine.coordinator.limiter, currency, default_limits)
         self.sessions.on_user = self.api_keys.on_user = self._limits.use_user
 
     def close(self) -> None:

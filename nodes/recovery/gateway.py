@@ -16,10 +16,11 @@ from msgspec import Struct, field
 
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.core.hash_chain import ChainHead, HashChain, PeerCheckpoint
+from nodes.core.limits import UserLimits
 from nodes.core.models import Outcome
 from nodes.core.process_names import GATEWAY
 from nodes.core.records import LogPosition, Recovery, encode_checkpoints
-from nodes.core.registry import DeclaredUser
+from nodes.core.registry import NO_LIMITS, DeclaredUser
 from nodes.core.validation import format_payment_id
 from nodes.recovery.access import end_sessions
 from nodes.recovery.copies import Copy
@@ -50,6 +51,7 @@ class GatewayRecovery(Struct, frozen=True, kw_only=True):
     reason: str
     heads: Heads
     time_zone: tzinfo = UTC
+    default_limits: UserLimits = NO_LIMITS
     declared: Sequence[DeclaredUser] = ()
     """The users that are declared in users.json."""
     has_current_users_file: bool = False

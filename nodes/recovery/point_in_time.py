@@ -279,14 +279,16 @@ async def _take_users_back(
         for now in users:
             entry = entries.get(now.name)
             if then := earlier.get(now.name):
-                kept = take_user_back(then, now, now_us)
+                kept = take_user_back(then, now, now_us, order.default_limits)
                 kept = await _remember_withdrawn_password(latest, kept, now, entry) if entry else kept
             else:
                 result.removed.append(now.name)
                 if not (entry or (now.declared and not order.has_current_users_file)):
                     continue
                 result.reserved.append(now.name)
-                kept = reserve_name(now, declaration_of(entry) if entry else now.declared, now_us)
+                kept = reserve_name(
+                    now, declaration_of(entry) if entry else now.declared, now_us, order.default_limits
+                )
             if now.name in blocked and kept.is_enabled:
                 kept = lock(kept, now_us)
             if kept != then:

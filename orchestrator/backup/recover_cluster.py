@@ -18,6 +18,7 @@ from nodes.common.errors import CommandError, ConfigError
 from nodes.common.local_time import set_zone
 from nodes.common.location import MANIFEST, Location
 from nodes.common.lock import cluster_lock, is_held
+from nodes.core.limits import UserLimits
 from nodes.core.process_names import GATEWAY
 from nodes.core.providers import STAFF
 from nodes.core.registry import DeclaredUser, RegistryChange
@@ -148,6 +149,7 @@ def _prepare(
         ceilings={
             name: parse_amount(text, config.currency) for name, text in ceilings.items() if text is not None
         },
+        default_limits=UserLimits(**config.default_limits.to_minor(config.currency)),
         is_configuration_restored=filled.is_from_backup,
         time_zone=ZoneInfo(config.time_zone),
         own_ledgers=own_ledgers,

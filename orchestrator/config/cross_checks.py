@@ -54,7 +54,7 @@ def check_sections(document: YamlDocument) -> None:
     _check_databases(document, {**nodes, **{k: v for k, v in web.items() if isinstance(v, ApiConfig)}})
     _check_addresses(document, nodes, web)
     _check_durations(document)
-    _check_caps(document)
+    _check_limits(document)
     _check_bics(document, nodes)
 
 
@@ -231,17 +231,20 @@ def _is_local(address: str) -> bool:
     return _LOCAL_HOST.fullmatch(split_address(address)[0].lower().rstrip(".")) is not None
 
 
-def _check_caps(document: YamlDocument) -> None:
+def _check_limits(document: YamlDocument) -> None:
     try:
         currency = normalize_currency(str(document.section().get("currency", DEFAULT_CURRENCY)))
     except ValueError:
         return  # reported with its own key
-    for name, key in product(document.section("banks"), ("net_debit_cap", "ceiling")):
+    for *section, key in (
+        *product(["banks"], document.section("banks"), ("net_debit_cap", "ceiling")),
+        *product(["default_limits"], ("per_payment", "per_day")),
+    ):
         try:
-            if isinstance(cap := document.section("banks", name).get(key), str) and cap != NO_CAP:
-                parse_amount(cap, currency)
+            if isinstance(limit := document.section(*section).get(key), str) and limit != NO_CAP:
+                parse_amount(limit, currency)
         except ValueError as error:
-            document.report(("banks", name, key), f"{error}; for no limit, write `{NO_CAP}`")
+            document.report((*section, key), f"{error}; for no limit, write `{NO_CAP}`")
 
 
 def _check_bics(document: YamlDocument, nodes: Mapping[KeyPath, object]) -> None:

@@ -32,6 +32,8 @@ class Installation:
     banks: tuple[str, ...]
     ceiling: str
     net_debit_cap: str | None
+    per_payment: str
+    per_day: str
     public_url: str | None
     staff_public_url: str | None
     commit_log: str | None
@@ -59,6 +61,7 @@ class Installation:
         return {
             "operator": self._given("name", "help_url", "imprint_url", "privacy_url"),
             **self._given("currency", "time_zone"),
+            "default_limits": self._given("per_payment", "per_day"),
             "second_approver": True,
             "require_staff_passkeys": True,
             "backups": {

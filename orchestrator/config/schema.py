@@ -16,6 +16,7 @@ from pydantic import (
 )
 
 from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S
+from interbank.money import parse_amount
 from interbank.names import (
     normalize_bic,
     parse_time_zone,
@@ -325,7 +326,7 @@ class OutgoingProxyConfig(Section):
     """
 
 
-_BankLimit = Annotated[str | None, BeforeValidator(lambda text: None if text == NO_CAP else text)]
+_AmountLimit = Annotated[str | None, BeforeValidator(lambda text: None if text == NO_CAP else text)]
 
 
 class BankConfig(NodeConfig):
@@ -336,15 +337,14 @@ class BankConfig(NodeConfig):
     on another host, from the files that `cluster export bank NAME` writes, and that host must be able to reach
     `gateway.address`. A cluster with `profile: test` does not allow `elsewhere`. The default is `here`.
     """
-    net_debit_cap: _BankLimit = None
+    net_debit_cap: _AmountLimit = None
     """The maximum net amount that this bank may owe the other banks before it settles. A payment, an authorization
     or a refund that would exceed the cap is declined with the reason `bank_limit_exceeded`. Write an amount of
     zero or more in the cluster's currency, such as `50,000.00`. `cluster apply` and `cluster up` apply a change
     without restarting any node. Write `none` for no cap, which is the default. A cluster that is exported or
-    reachable from other hosts must set this key for every bank, unless it has only one. The limits of individual
-    users are not set in cluster.yaml.
+    reachable from other hosts must set this key for every bank, unless it has only one.
     """
-    ceiling: _BankLimit = None
+    ceiling: _AmountLimit = None
     """The maximum total that this bank may owe its customers. The bank declines a deposit, an opening balance or
     money from another bank that would exceed the ceiling, with the reason `balance_limit_exceeded`. If the bank
     has its own ledger, the ceiling limits the net amount that its customers have received through the cluster.
@@ -578,6 +578,24 @@ class ConsoleConfig(WebConfig):
         return own.get(name) or self.audience
 
 
+class DefaultLimitsConfig(Section):
+    """The limits on how much a customer can pay, each of which applies unless the customer has their own."""
+
+    per_payment: _AmountLimit = None
+    """The maximum amount of a single payment, charge or authorization. Write an amount of zero or more in the
+    cluster's currency, such as `200.00`, or `none`, which is the default.
+    """
+    per_day: _AmountLimit = None
+    """The maximum total that a customer can pay in one calendar day, from all accounts together. Write an amount
+    of zero or more in the cluster's currency, such as `500.00`, or `none`, which is the default.
+    """
+
+    def to_minor(self, currency: str) -> dict[str, int]:
+        """Return the limits that are set, in minor units, by the names of the fields of `UserLimits`."""
+        limits = self.model_dump(exclude_none=True)
+        return {f"{name}_minor": parse_amount(text, currency) for name, text in limits.items()}
+
+
 class OperatorConfig(Section):
     """How the organization that operates the cluster presents itself on the pages of the web console."""
 
@@ -739,6 +757,11 @@ class ClusterSettings(Section):
     """The time zone in which the cluster's calendar day begins and ends. It determines when daily limits reset and
     when scheduled settlement windows close. The console, the shell and all commands show and read times in this
     zone. Write an IANA time zone name, such as `Asia/Kolkata`. The default is `UTC`.
+    """
+    default_limits: DefaultLimitsConfig = DefaultLimitsConfig()
+    """The payment limits of customers who have none of their own, including merchants. Refunds and withdrawals are
+    never limited. A change takes effect when the cluster restarts. If you omit this section, there are no default
+    limits.
     """
     max_clock_offset: Annotated[float, BeforeValidator(parse_clock_offset)] = MAX_OFFSET_DEFAULT_S
     """The maximum difference that is tolerated between the clocks of two nodes. A node whose clock is wrong by

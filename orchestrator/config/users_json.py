@@ -190,13 +190,14 @@ class _LimitsSchema(_Schema):
 
     per_payment: _Limit = None
     """The maximum amount of a single payment or authorization by this user. Write an amount of zero or more in the
-    cluster's currency, as a string such as `"1,000.00"` or as a number. By default, there is no limit.
+    cluster's currency, as a string such as `"1,000.00"` or as a number. By default, `default_limits` in
+    cluster.yaml applies.
     """
     per_day: _Limit = None
     """The maximum total that this user can pay in one calendar day, from all accounts together. Open
     authorizations count towards the total. The day ends at midnight in the `time_zone` of cluster.yaml. Write an
     amount of zero or more in the cluster's currency, as a string such as `"5,000.00"` or as a number. By default,
-    there is no limit.
+    `default_limits` in cluster.yaml applies.
     """
 
 
@@ -287,7 +288,7 @@ class UserSchema(_Schema):
     """Ignored. The commands of release 2.0 wrote this key, and you can delete it."""
     limits: _LimitsSchema | None = None
     """The limits on how much the user can pay, such as `{"per_payment": "1,000.00", "per_day": "5,000.00"}`.
-    The object replaces both limits, and `{}` removes them. Without this key, a new user has no limits, and an
+    The object replaces both limits, and `{}` removes them. Without this key, a new user has the defaults, and an
     existing user keeps the current ones.
     """
     merchant: Annotated[_MerchantSchema, AfterValidator(_validate_merchant)] | None = None

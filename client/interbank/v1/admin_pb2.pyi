@@ -63,11 +63,11 @@ class UserLimits(google.protobuf.message.Message):
     PER_DAY_MINOR_FIELD_NUMBER: builtins.int
     per_payment_minor: builtins.int
     """The maximum amount of a single payment, charge or authorization, in minor units (paise for INR). If it is not
-    set, there is no limit.
+    set, the cluster's default applies, if there is one.
     """
     per_day_minor: builtins.int
     """The maximum total that the user may pay per calendar day, in minor units. Open authorizations and payments in
-    flight count towards it. If it is not set, there is no limit.
+    flight count towards it. If it is not set, the cluster's default applies, if there is one.
     """
     def __init__(
         self,
@@ -154,6 +154,7 @@ class User(google.protobuf.message.Message):
     ROLE_FIELD_NUMBER: builtins.int
     IS_DISABLED_FIELD_NUMBER: builtins.int
     LIMITS_FIELD_NUMBER: builtins.int
+    DEFAULT_LIMITS_FIELD_NUMBER: builtins.int
     ACCOUNTS_FIELD_NUMBER: builtins.int
     IS_DECLARED_FIELD_NUMBER: builtins.int
     SESSIONS_FIELD_NUMBER: builtins.int
@@ -197,7 +198,13 @@ class User(google.protobuf.message.Message):
     """The user's full display name. It is empty if the user has none."""
     @property
     def limits(self) -> Global___UserLimits:
-        """The limits on how much the user may pay."""
+        """The user's own limits on how much they may pay."""
+
+    @property
+    def default_limits(self) -> Global___UserLimits:
+        """The cluster's default limits, each of which applies unless `limits` overrides it. A limit that is set in
+        neither field does not exist. This field is empty for staff, who cannot pay.
+        """
 
     @property
     def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___UserAccount]:
@@ -226,6 +233,7 @@ class User(google.protobuf.message.Message):
         role: interbank.v1.access_pb2.Role.ValueType = ...,
         is_disabled: builtins.bool = ...,
         limits: Global___UserLimits | None = ...,
+        default_limits: Global___UserLimits | None = ...,
         accounts: collections.abc.Iterable[Global___UserAccount] | None = ...,
         is_declared: builtins.bool = ...,
         sessions: builtins.int = ...,
@@ -239,8 +247,8 @@ class User(google.protobuf.message.Message):
         passkeys: collections.abc.Iterable[interbank.v1.passkey_pb2.Passkey] | None = ...,
         display_name: builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["changed_at", b"changed_at", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "display_name", b"display_name", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant", "name", b"name", "needs_password", b"needs_password", "passkeys", b"passkeys", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["changed_at", b"changed_at", "default_limits", b"default_limits", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "default_limits", b"default_limits", "display_name", b"display_name", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant", "name", b"name", "needs_password", b"needs_password", "passkeys", b"passkeys", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject"]) -> None: ...
 
 Global___User: typing_extensions.TypeAlias = User
 
@@ -803,7 +811,7 @@ class AddUserRequest(google.protobuf.message.Message):
 
     @property
     def limits(self) -> Global___UserLimits:
-        """The limits on how much the user may pay. If it is omitted, there are no limits."""
+        """The limits on how much the user may pay. If it is omitted, the cluster's default limits apply."""
 
     @property
     def merchant(self) -> Global___Merchant:

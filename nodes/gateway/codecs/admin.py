@@ -276,16 +276,24 @@ def merchant_to_proto(merchant: Merchant | None) -> pb.Merchant | None:
     return pb.Merchant(name=merchant.name, origins=merchant.origins) if merchant else None
 
 
-def user_to_proto(user: User, pending: Collection[str], sessions: int, display_name: str) -> pb.User:
+def _limits_to_proto(limits: UserLimits) -> pb.UserLimits:
+    return pb.UserLimits(per_payment_minor=limits.per_payment_minor, per_day_minor=limits.per_day_minor)
+
+
+def user_to_proto(
+    user: User, pending: Collection[str], sessions: int, display_name: str, default_limits: UserLimits = NO_LIMITS
+) -> pb.User:
     """Encode a user. ``pending`` are the banks that have yet to open the user's account."""
-    limits = user.limits or NO_LIMITS
     message = pb.User(
         name=user.name,
         role=access_pb2.Role.ValueType(user.role),
         is_disabled=not user.is_enabled,
         needs_password=not (user.password_digest or user.passkeys or user.identity),
         passkeys=map(passkey_to_proto, user.passkeys),
-        limits=pb.UserLimits(per_payment_minor=limits.per_payment_minor, per_day_minor=limits.per_day_minor),
+        limits=_limits_to_proto(user.limits or NO_LIMITS),
+        default_limits=_limits_to_proto(default_limits)
+        if user.role is Role.CUSTOMER and default_limits != NO_LIMITS
+        else None,
         is_declared=user.declared is not None and not user.is_removed,
         sessions=sessions,
         display_name=display_name,

@@ -290,7 +290,7 @@ def _describe_common_fields(
     """Describe the accounts, the limits and the merchant, and last the reason."""
 
     def format_limit(minor: int | None) -> str:
-        return "none" if minor is None else format_money(minor, currency)
+        return "the default, if any" if minor is None else format_money(minor, currency)
 
     for account in codec.accounts_from_proto(request.accounts):
         codec.check_field(

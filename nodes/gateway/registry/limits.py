@@ -12,7 +12,7 @@ from interbank.money import format_amount
 from interbank.v1 import operator_pb2 as pb
 from nodes.common.warning_codes import WarningCode, add_warning
 from nodes.core.limits import CAP_WARNING, Limiter, UserLimits
-from nodes.core.registry import Bank, User
+from nodes.core.registry import NO_LIMITS, Bank, User
 from nodes.core.roles import Role
 
 _USERS_SHOWN = 5
@@ -21,9 +21,13 @@ _USERS_RANKED_PER_S = 10_000
 
 
 class ConfiguredLimits:
-    """The payment limits that apply during one term. Amounts are in ``currency``."""
+    """The payment limits that apply during one term. Amounts are in ``currency``.
 
-    def __init__(self, limiter: Limiter, currency: str) -> None:
+    Each of the ``defaults`` applies to every user who has no such limit of their own.
+    """
+
+    def __init__(self, limiter: Limiter, currency: str, defaults: UserLimits = NO_LIMITS) -> None:
+        self._defaults = defaults
         self._currency = currency
         self._limiter = limiter
         self._users: dict[str, UserLimits] = {}
@@ -39,8 +43,8 @@ class ConfiguredLimits:
         (self._limiter.disabled.discard if may_revoke else self._limiter.disabled.add)(user.name)
         if user.api_keys:
             self._api_keys[user.name] = {key.id: key.daily_limit_minor for key in user.api_keys}
-        if user.limits:
-            self._users[user.name] = user.limits
+        if (limits := self._defaults.overridden_by(user.limits)) != NO_LIMITS:
+            self._users[user.name] = limits
         elif self._users.pop(user.name, None) and user.name in self._nearest:
             self._nearest.remove(user.name)
 

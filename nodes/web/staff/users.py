@@ -58,7 +58,7 @@ async def find_user(console: Console, session: Session, name: str) -> pb.User | 
 
 
 class _Change(BaseModel):
-    """A change to a user. An empty limit means no limit, and ``bank`` and ``opening`` are parallel lists."""
+    """A change to a user. An empty limit means the default, and ``bank`` and ``opening`` are parallel lists."""
 
     verb: Literal[
         "",

@@ -32,6 +32,7 @@ from nodes.core.mandates import end_key, revocation_of
 from nodes.core.models import BY_OPERATOR, Kind
 from nodes.core.registry import NO_LIMITS, Bank, DeclaredUser, User
 from nodes.core.roles import Role
+from nodes.core.step_back import take_user_back
 from nodes.gateway.actions.revocations import lock_user as lock
 from nodes.gateway.auth.passkeys import PasskeyRequired
 from nodes.gateway.registry.opening import opening_of, with_opening_id
@@ -611,3 +612,12 @@ def go_back(campus, to_us, then, at_the_end):
         sum(minor for name, minor in site.contents()[bank].items() if name[0] != "@") <= CEILING_MINOR
         for bank in BANKS
     )
+
+
+@pytest.mark.parametrize(
+    ("then", "now", "kept"),
+    [(None, 900, None), (900, None, None), (None, 5, 5), (5, None, 5), (900, 800, 800), (900, 900, 900)],
+)
+def test_a_limit_above_the_default_is_a_grant(then, now, kept):
+    users = (User("alice", Role.CUSTOMER, "", "", limits=minor and UserLimits(minor)) for minor in (then, now))
+    assert take_user_back(*users, 0, UserLimits(100)).limits == (kept and UserLimits(kept))

@@ -174,6 +174,7 @@ def test_init_writes_an_installation_that_starts_with_every_safeguard_and_no_use
     assert (config.second_approver, config.require_staff_passkeys, config.demo) == (True, True, False)
     limits = {name: (bank.ceiling, bank.net_debit_cap) for name, bank in config.banks.items()}
     assert limits == dict.fromkeys(["UNI", "NO"], ("900", "50000"))
+    assert config.default_limits.to_minor("EUR") == {"per_payment_minor": 20_000, "per_day_minor": 50_000}
     assert config.gateway.commit_log == tmp_path / "disk"
     assert config.console
     assert (config.console.checkout_url, config.console.audience_of("console-1")) == (url, "customers")
@@ -217,6 +218,8 @@ def test_init_schedules_the_backups_of_an_installation(run, tmp_path, options, d
         "--bank=gateway",
         "--ceiling=plenty",
         "--net-debit-cap=-1",
+        "--per-payment=plenty",
+        "--per-day=0.001",
         "--help-url=javascript:0",
         "--replicated",
     ],

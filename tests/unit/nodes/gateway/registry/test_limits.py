@@ -163,3 +163,26 @@ def test_a_restart_counts_the_payments_of_the_local_day_from_every_page(cluster,
         cluster.now_us = hour * 3600 * 10**6
         cluster.pay(10)
         assert cluster.gateway.coordinator.limiter.used_today_minor("alice") == used_minor
+
+
+@pytest.mark.parametrize(
+    ("own", "expected"),
+    [
+        (None, [False, True, False]),
+        (UserLimits(per_payment_minor=30), [True, False, False]),
+        (UserLimits(per_day_minor=40), [False, True, True]),
+        (UserLimits(30, 70), [True, True, True]),
+        (UserLimits(per_payment_minor=0), [False, False, False]),
+    ],
+)
+def test_each_default_limit_applies_unless_the_user_has_their_own(cluster, own, expected):
+    limits = ConfiguredLimits(cluster.gateway.coordinator.limiter, "INR", UserLimits(20, 35))
+    limits.use_user(User("alice", Role.CUSTOMER, "", "", limits=UserLimits(1000, 1000)))
+    limits.use_user(User("alice", Role.CUSTOMER, "", "", limits=own))
+    assert [cluster.submit(payment(amount)).decision.is_committed for amount in (30, 20, 20)] == expected
+
+
+def test_a_transfer_above_the_default_limit_occupies_no_room_under_a_cap(cluster):
+    limiter = cluster.gateway.coordinator.limiter
+    ConfiguredLimits(limiter, "INR", UserLimits(20)).use_user(User("alice", Role.CUSTOMER, "", ""))
+    assert (limiter.admit(payment(CAP)), limiter.net_debit_minor("ICICI")) == (Reason.USER_LIMIT_EXCEEDED, 0)
