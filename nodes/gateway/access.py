@@ -12,6 +12,7 @@ from nodes.core.limits import UserLimits
 from nodes.core.registry import NO_LIMITS
 from nodes.gateway.auth.api_keys import ApiKeyVerifier
 from nodes.gateway.auth.authenticator import Authenticator
+from nodes.gateway.auth.devices import DeviceTokens
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.oidc import OidcLogins
 from nodes.gateway.auth.passkeys import PasskeySettings, PasskeyVerifier
@@ -44,6 +45,7 @@ class Access:
         currency: str,
         passkeys: PasskeySettings,
         *,
+        devices: DeviceTokens,
         default_limits: UserLimits = NO_LIMITS,
         proxy: Proxy | None = None,
         clock: Callable[[], float] = clock.now_s,
@@ -55,12 +57,18 @@ class Access:
         # Authenticating a read can write, which must neither wait in the reader's queue nor be refused.
         query = engine.query_at_once
         self.sessions = SessionStore(
-            registry, issuer, query, clock, monotonic, requires_staff_passkeys=passkeys.is_required_for_staff
+            registry,
+            issuer,
+            query,
+            clock,
+            monotonic,
+            devices=devices,
+            requires_staff_passkeys=passkeys.is_required_for_staff,
         )
         self.api_keys = ApiKeyVerifier(registry, issuer, query, clock, monotonic)
         self.authenticator = Authenticator(self.sessions, self.api_keys, issuer, clock, monotonic)
         limiter = LoginLimiter(monotonic)
-        self.passwords = PasswordVerifier(registry, self.sessions, query, limiter)
+        self.passwords = PasswordVerifier(registry, self.sessions, query, limiter, devices)
         self.passkeys = PasskeyVerifier(passkeys, limiter, monotonic)
         self.requires_staff_passkeys = passkeys.is_required_for_staff
         self.code_limiter = LoginLimiter(monotonic)

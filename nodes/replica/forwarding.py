@@ -23,13 +23,19 @@ from interbank.tls import REPLICA_PING_TIMEOUT_S, Tls, dial
 from nodes.common.tasks import cancel_all
 from nodes.replica.router import Route, RouteLost, Router, idempotency_of
 from nodes.rpc.call_batcher import CallBatcher, StreamLost
-from nodes.rpc.context import FORWARDED_FOR_KEY, PASSKEY_CREDENTIAL_KEY, peer_host, select_traceparent
+from nodes.rpc.context import (
+    DEVICE_TOKEN_KEY,
+    FORWARDED_FOR_KEY,
+    PASSKEY_CREDENTIAL_KEY,
+    peer_host,
+    select_traceparent,
+)
 from nodes.rpc.errors import STATUS_KEY, LeaderError
 from nodes.rpc.interceptors.authentication import FENCING_TOKEN_KEY
 from nodes.rpc.interceptors.base import Call, find_method, require_decoded
 from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, encode_forwarded_certificate
 
-_CREDENTIAL_KEYS = "authorization", PASSKEY_CREDENTIAL_KEY
+_CREDENTIAL_KEYS = "authorization", DEVICE_TOKEN_KEY, PASSKEY_CREDENTIAL_KEY
 _REDIAL_INTERVAL_S = 0.05
 _STREAMS_PER_CHANNEL = 64
 _TRANSPORT_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)

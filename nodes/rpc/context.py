@@ -17,6 +17,8 @@ Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 Metadata: TypeAlias = "Sequence[tuple[str, str | bytes]]"
 
 FORWARDED_FOR_KEY = "x-forwarded-for"
+DEVICE_TOKEN_KEY = "x-device-token"  # noqa: S105 - the name of a key
+"""The gRPC metadata key for the `LoginResponse.device_token` of an earlier login."""
 PASSKEY_CREDENTIAL_KEY = "x-passkey-credential"
 """The gRPC metadata key, and the console's HTTP header, for the signed response to a passkey challenge. See
 passkey.proto.
@@ -73,6 +75,8 @@ class Caller(NamedTuple):
     """The second operator, if this call carries out a proposal that the caller made and that operator accepted."""
     passkey_credential: str = ""
     """The unverified value of `PASSKEY_CREDENTIAL_KEY`, if the principal needs a passkey."""
+    device_token: str = ""
+    """The unverified value of `DEVICE_TOKEN_KEY`, if the caller is the console."""
 
     @property
     def binding(self) -> str:

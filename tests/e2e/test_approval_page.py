@@ -299,7 +299,7 @@ def test_cookies_have_the_host_prefix_behind_a_tls_proxy_and_still_work_on_loopb
             return client.get("/security", headers={"X-Forwarded-For": "192.0.2.1", "Cookie": header}).is_success
 
         proxied = client.post("/login", data=form, headers={"Origin": public})
-        assert [(cookie.name[:7], cookie.secure) for cookie in proxied.cookies.jar] == [("__Host-", True)] * 2
+        assert [(cookie.name[:7], cookie.secure) for cookie in proxied.cookies.jar] == [("__Host-", True)] * 3
         assert "strict-transport-security" in proxied.headers
         assert sum(len(name) + len(value) for name, value in proxied.headers.raw) < 3900, "nginx buffers 4 KiB"
         assert is_accepted(proxied.cookies)

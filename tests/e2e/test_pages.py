@@ -142,6 +142,10 @@ def log_in(cluster, user, password="", at=""):
     return visitor if visitor.cookies else None
 
 
+def session_cookies(visitor):
+    return {name: value for name, value in visitor.cookies.items() if not name.startswith("device-")}
+
+
 def is_logged_in(visitor):
     return {200: True, 401: False}[visitor.get("/security").status]
 
@@ -322,7 +326,7 @@ def test_no_route_shows_an_anonymous_visitor_the_address_of_a_gateway_that_is_do
 
 
 def test_a_login_on_the_approval_page_opens_no_other_route_even_if_its_cookie_is_renamed(cluster, routes):
-    [(name, value)] = log_in(cluster, "alice", at=ask(cluster)[1]).cookies.items()
+    [(name, value)] = session_cookies(log_in(cluster, "alice", at=ask(cluster)[1])).items()
     thief = Visitor(cluster.url, {name: value, name.replace("checkout", "session"): value})
     for method, path, users in routes:
         if users and not path.startswith("/pay/"):
@@ -674,8 +678,10 @@ def test_a_login_returns_to_the_requested_page_with_cookies_that_scripts_cannot_
     assert {line.partition("-")[0]: set(line.split("; ")[1:]) for line in page.headers.get_list("set-cookie")} == {
         "session": {"HttpOnly", "Path=/", "SameSite=strict"},
         "checkout": {"HttpOnly", "Path=/", "SameSite=lax"},
+        "device": {"HttpOnly", "Path=/", "SameSite=lax", "Max-Age=15552000"},
     }
-    assert len({cookie.rsplit(".", 3)[0] for cookie in visitor.cookies.values()}) == 2, "each has its own token"
+    tokens = {cookie.rsplit(".", 3)[0] for cookie in session_cookies(visitor).values()}
+    assert len(tokens) == 2, "each has its own token"
     assert visitor.post("/login?next=//example.org", user="bob", password="bob123").location == "/"
     assert visitor.get("/login", {"Host": "example.org"}).code == "unknown_host"
 
@@ -697,6 +703,39 @@ def test_a_cookie_is_refused_if_any_part_comes_from_another_cookie(cluster, visi
         assert not is_logged_in(Visitor(cluster.url, {name: ".".join([*own[:index], part, *own[index + 1 :]])}))
 
 
+def test_a_flood_of_wrong_passwords_from_its_address_does_not_stop_a_returning_browser(cluster, newcomer):
+    def at_campus(cookies=None):
+        visitor = Visitor(cluster.url)
+        transport = httpx.HTTPTransport(
+            local_address="127.0.0.7", limits=httpx.Limits(max_keepalive_connections=0)
+        )
+        visitor.http = httpx.Client(
+            base_url=cluster.url,
+            cookies=cookies,
+            headers={"Origin": cluster.url},
+            transport=transport,
+            timeout=None,
+        )
+        visitor.cookies = visitor.http.cookies
+        return visitor
+
+    def flood():
+        assert any(at_campus().post("/login", user=newcomer, password="guess").status == 429 for _ in range(200))
+
+    password, (_, link) = f"{newcomer}123", ask(cluster)
+    member = at_campus(log_in(cluster, newcomer).cookies)
+    member.post("/login", user="bob", password="bob123")  # The browser is shared.
+    member.post("/logout")
+    flood()
+    login = member.get(link).form(user=newcomer.upper(), password=password)
+    assert state(login.submit().follow().form().submit().follow()) == "receipt"
+    flood()
+    assert member.post("/login", user=newcomer, password=password).status == 303
+    flood()
+    form = member.get("/account/api-keys").form(name="key", scope=["read"], days=7, password=password)
+    assert form.submit().texts(".secret")
+
+
 def test_both_login_forms_accept_a_name_as_a_phone_types_it(cluster):
     for at in ("", ask(cluster)[1]):
         assert log_in(cluster, "Alice ", "alice123", at)
@@ -714,7 +753,7 @@ def test_a_logout_during_an_outage_ends_every_copy_and_stream_and_reaches_the_ga
     with thief.http.stream("GET", "/account/live") as stream, cluster.gateway.down():
         events = (name for name, _ in read_events(stream))
         assert "stale" in events
-        assert (visitor.post("/logout").location, dict(visitor.cookies)) == ("/login", {})
+        assert (visitor.post("/logout").location, session_cookies(visitor)) == ("/login", {})
         assert not is_logged_in(thief)
         assert "logged-out" in events
     wait_until(lambda: not find_user(cluster, newcomer).sessions, "the logout at the gateway")
@@ -1054,7 +1093,7 @@ def test_a_payer_logs_in_and_pays_once_from_the_chosen_account_however_many_tabs
     assert payer.get(f"{link}/status?wait=true").text == "closed"
     thief = payer.copy()
     receipts[0].form("/logout").submit()
-    assert (dict(payer.cookies), state(thief.get(link))) == ({}, "closed")
+    assert (session_cookies(payer), state(thief.get(link))) == ({}, "closed")
     secret = link.removeprefix("/pay/").encode()
     assert not [log for log in cluster.config.folder.logs.rglob("*.*") if secret in log.read_bytes()]
 

@@ -642,6 +642,7 @@ class LoginResponse(google.protobuf.message.Message):
     APPROVAL_TOKEN_FIELD_NUMBER: builtins.int
     MUST_ADD_PASSKEY_FIELD_NUMBER: builtins.int
     HAS_PASSKEY_FIELD_NUMBER: builtins.int
+    DEVICE_TOKEN_FIELD_NUMBER: builtins.int
     token: builtins.str
     """The session token. Send it with later calls in the metadata entry `authorization: Bearer TOKEN`."""
     user: builtins.str
@@ -659,6 +660,11 @@ class LoginResponse(google.protobuf.message.Message):
     """
     has_passkey: builtins.bool
     """True if the user has a passkey, and must therefore confirm payments with it."""
+    device_token: builtins.str
+    """Proof that this browser has logged in as the user. It is returned only to the web console, for a user who logs
+    in with a password. If the console sends it in the metadata entry `x-device-token` of a later call that checks
+    this user's password, other people's wrong passwords do not delay that call. It grants no access.
+    """
     @property
     def expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """The time at which the session expires."""
@@ -673,9 +679,10 @@ class LoginResponse(google.protobuf.message.Message):
         approval_token: builtins.str = ...,
         must_add_passkey: builtins.bool = ...,
         has_passkey: builtins.bool = ...,
+        device_token: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["expires_at", b"expires_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["approval_token", b"approval_token", "expires_at", b"expires_at", "has_passkey", b"has_passkey", "must_add_passkey", b"must_add_passkey", "role", b"role", "token", b"token", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["approval_token", b"approval_token", "device_token", b"device_token", "expires_at", b"expires_at", "has_passkey", b"has_passkey", "must_add_passkey", b"must_add_passkey", "role", b"role", "token", b"token", "user", b"user"]) -> None: ...
 
 Global___LoginResponse: typing_extensions.TypeAlias = LoginResponse
 

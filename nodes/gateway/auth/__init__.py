@@ -4,5 +4,5 @@ A user logs in through `passwords`, `passkeys` or `oidc`, and `sessions` stores 
 call, `authenticator` verifies the session's token or an API key (`api_keys`). A sensitive action also requires
 `step_up` authentication, or a `second_approver`. `nodes.gateway.access.Access` constructs these components.
 
-`login_limiter` limits the rate of wrong passwords.
+`login_limiter` limits the rate of wrong passwords, and `devices` recognizes returning browsers for it.
 """

@@ -30,6 +30,7 @@ from interbank.names import Identity, PeerKind
 from interbank.tls import Tls
 from nodes.common.clock import clock
 from nodes.rpc.context import (
+    DEVICE_TOKEN_KEY,
     FORWARDED_FOR_KEY,
     PASSKEY_CREDENTIAL_KEY,
     Caller,
@@ -172,7 +173,15 @@ class AuthenticationInterceptor(Interceptor):
 
     def _identify(self, call: Call, identity: Identity) -> Caller:
         revoked_before, host = self._tls.revoked.get(identity, 0), peer_host(call.context)
-        return Caller(identity, call.peer.thumbprint, None, revoked_before=revoked_before, host=host)
+        device_token = str(dict(call.metadata).get(DEVICE_TOKEN_KEY, "")) if identity.is_console else ""
+        return Caller(
+            identity,
+            call.peer.thumbprint,
+            None,
+            revoked_before=revoked_before,
+            host=host,
+            device_token=device_token,
+        )
 
     def _verify_token(self, call: Call, identity: Identity, token: str) -> None:
         assert self._authenticate is not None

@@ -1,6 +1,6 @@
-"""The session cookie and the CSRF token.
+"""The session cookie, the CSRF token and the device cookie.
 
-Neither can be forged from an access token without the console's private key.
+The first two cannot be forged from an access token without the console's private key.
 
 The cookie contains the access token, the CSRF token and the idle deadline. One replica of the console signs it
 with its certificate's key, and any replica can verify it, so the replicas share no secret. The cookie stays valid
@@ -14,9 +14,12 @@ The console's cookie is SameSite=Strict, so a browser does not send it when foll
 approval page therefore has a second cookie, which is SameSite=Lax. Logging in to the console sets both cookies,
 and logging in on the approval page sets only the second. The second cookie always contains an approval token,
 which the gateway accepts only for the calls that the approval page needs.
+
+A device cookie outlasts the session. The console only stores it, and the gateway verifies it.
 """
 
 import hashlib
+import re
 import ssl
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from typing import Literal, NamedTuple
@@ -27,6 +30,7 @@ from fastapi import Request, Response
 from google.protobuf.message import DecodeError
 
 from interbank import Unauthenticated
+from interbank.names import fold_user
 from interbank.tls import Tls
 from interbank.v1.certificate_pb2 import Proof
 from nodes.common.clock import clock
@@ -35,6 +39,8 @@ from nodes.security.tokens import LIFETIME_S_MAX
 from nodes.web.customers import cookie_jar
 
 APPROVAL_PATH = "/pay/"
+_DEVICE_LIFETIME_S = 180 * 86_400
+_DEVICE_TOKEN = re.compile("[0-9a-f.]{1,100}")
 
 _Kind = Literal["session", "checkout"]
 """The kind of cookie: ``session`` for the console, or ``checkout`` for the approval page."""
@@ -111,6 +117,21 @@ def delete_cookie(request: Request, response: Response, tls: Tls) -> None:
     if _kind_for(request.url.path) == "session":
         cookie_jar.delete_cookie(request, response, _name("session", tls))
     cookie_jar.delete_cookie(request, response, _name("checkout", tls))
+
+
+def write_device_token(request: Request, response: Response, tls: Tls, user: str, token: str) -> None:
+    """Keep a `LoginResponse.device_token` in the browser. A shared browser keeps one for each recent user."""
+    cookie_jar.start_flow(request, response, _device_name(tls, user), token, _DEVICE_LIFETIME_S)
+
+
+def read_device_token(request: Request, tls: Tls, user: str) -> str:
+    """Return the browser's unverified device token for ``user``, or "" if it has none that gRPC could carry."""
+    token = cookie_jar.get_cookie(request, _device_name(tls, user))
+    return token if _DEVICE_TOKEN.fullmatch(token) else ""
+
+
+def _device_name(tls: Tls, user: str) -> str:
+    return cookie_jar.flow_cookie_name("device", f"{tls.identity.cluster} {fold_user(user)}")
 
 
 def _kind_for(page: str) -> _Kind:

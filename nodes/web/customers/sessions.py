@@ -46,7 +46,7 @@ from nodes.core.providers import STAFF
 from nodes.http_server.gateway import Stubs, cancel_on_disconnect
 from nodes.http_server.problems import Problem, invalid_request
 from nodes.http_server.request_notes import request_notes
-from nodes.rpc.context import FORWARDED_FOR_KEY, PASSKEY_CREDENTIAL_KEY
+from nodes.rpc.context import DEVICE_TOKEN_KEY, FORWARDED_FOR_KEY, PASSKEY_CREDENTIAL_KEY
 from nodes.rpc.fair_queue import Busy, FairQueue
 from nodes.rpc.interceptors.access_control import load_access_rules
 from nodes.security.tokens import digest_token
@@ -68,6 +68,8 @@ _Response = TypeVar("_Response")
 _passkey_credential = ContextVar("passkey_credential", default="")
 """The passkey credential of the current request. It is not stored in `Session`, because all requests with the same
 cookie share its fields."""
+_device_token = ContextVar("device_token", default="")
+"""The device token of the current request, for a form that asks for the password again."""
 
 router = APIRouter()
 
@@ -109,8 +111,8 @@ class Session(_Credentials):
             (FORWARDED_FOR_KEY, self.host),
             *request_notes().metadata,
         )
-        credential = _passkey_credential.get()
-        return (*metadata, (PASSKEY_CREDENTIAL_KEY, credential)) if credential else metadata
+        optional = (PASSKEY_CREDENTIAL_KEY, _passkey_credential.get()), (DEVICE_TOKEN_KEY, _device_token.get())
+        return (*metadata, *((key, value) for key, value in optional if value))
 
     async def call(
         self,
@@ -248,6 +250,7 @@ async def current_session(request: Request, console: CurrentConsole) -> Session:
         # The gateway refuses such a session too, but `Session.authorize` must do so without the gateway.
         raise Problem(303, "passkey_missing", "add a passkey first", headers={"Location": "/security"})
     _forward_credential(request)
+    _device_token.set(cookies.read_device_token(request, console.server.tls, session.user))
     return session
 
 
@@ -336,8 +339,9 @@ async def start_session(
     """Log in at the gateway, and return ``response`` with the session's cookies. Raises `ClientError`."""
     refuse_if_passkeys_only(console)
     login.scope = login_scope(console, request.url.path)
+    device_token = cookies.read_device_token(request, console.server.tls, login.user)
     with console.gateway.connect() as gateway:
-        metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
+        metadata = (FORWARDED_FOR_KEY, source_address(request)), (DEVICE_TOKEN_KEY, device_token)
         call = gateway.payments.Login(login, metadata=metadata, timeout=deadlines.login_s)
         started = await cancel_on_disconnect(request, call)
     return adopt_session(request, console, started, response, request.url.path)
@@ -370,6 +374,8 @@ def adopt_session(
         session.has_passkey = started.has_passkey  # A busy gateway may not answer `Session.confirm` in time.
         if page_path == cookies.APPROVAL_PATH:  # The login's response contains everything that this page needs.
             session.confirmed_s = time.monotonic()
+    if started.device_token:
+        cookies.write_device_token(request, response, console.server.tls, started.user, started.device_token)
     return response
 
 

@@ -70,6 +70,7 @@ from nodes.core.roles import Role, Scope
 from nodes.gateway.access import Access
 from nodes.gateway.actions.submitter import Submitter
 from nodes.gateway.auth import passwords
+from nodes.gateway.auth.devices import DeviceTokens
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.passkeys import PasskeySettings
 from nodes.gateway.auth.second_approver import ApprovalGate
@@ -418,7 +419,15 @@ class FuzzCluster:
         )
         dialer: Any = SimpleNamespace(admit=self._admit)
         settings = PasskeySettings(CLUSTER, "id", (passkeys.ORIGIN,))
-        self.access = Access(self.gateway, LiveRegistry(_NullAuditLog()), dialer, issuer, "INR", settings)
+        self.access = Access(
+            self.gateway,
+            LiveRegistry(_NullAuditLog()),
+            dialer,
+            issuer,
+            "INR",
+            settings,
+            devices=DeviceTokens(b"secret"),
+        )
         # The tokens of the calls have no sessions (`_gateway_services`).
         self.access.authenticator.require_current = lambda _caller: None  # type: ignore[method-assign, assignment]
         self.access.step_up.is_login_fresh = lambda *_: True  # type: ignore[method-assign, assignment]

@@ -13,6 +13,7 @@ from nodes.core.registry import Bank, DeclaredUser
 from nodes.core.roles import Role
 from nodes.gateway.access import Access
 from nodes.gateway.actions.submitter import Submitter
+from nodes.gateway.auth.devices import DeviceTokens
 from nodes.gateway.auth.passkeys import PasskeySettings
 from nodes.gateway.batch import begin_epoch
 from nodes.gateway.registry.live import LiveRegistry
@@ -64,7 +65,16 @@ class Administered:
         banks = Mock(admit=AsyncMock(side_effect=lambda _, banks: self.engine.banks.admit(banks.keys())))
         issuer = TokenIssuer(TokenKeys(KEY), "payments.local")
         clocks = {"clock": self.clock, "monotonic": monotonic or self.clock}
-        self.access = Access(self.engine, self.registry, banks, issuer, "INR", self.passkeys, **clocks)
+        self.access = Access(
+            self.engine,
+            self.registry,
+            banks,
+            issuer,
+            "INR",
+            self.passkeys,
+            devices=DeviceTokens(b"secret"),
+            **clocks,
+        )
         self.submitter = Submitter(self.engine, self.audit, issuer, self.access.step_up)
         self.admin = AdminService(self.engine, self.audit, self.access, self.submitter)
         self._started.append((self.access, asyncio.create_task(self.engine.run())))

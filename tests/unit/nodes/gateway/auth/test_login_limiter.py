@@ -51,8 +51,7 @@ def test_many_certificates_guessing_at_one_user_are_stopped(limiter, clock):
 
 
 def test_guessers_at_many_sources_do_not_keep_a_user_from_a_source_that_was_used_before(limiter):
-    limiter.charge("alice", "home")
-    limiter.refund("alice", "home")
+    limiter.accept("alice", "home")
     count_allowed(limiter, [("alice", f"thief-{number}") for number in range(100)])
     assert count_allowed(limiter, [("alice", "home")] * 100) == BURST
 
@@ -65,8 +64,7 @@ def test_the_addresses_of_one_site_are_one_source():
 def test_correct_passwords_neither_count_nor_make_up_for_wrong_ones(limiter):
     count_allowed(limiter, [("alice", "shell")] * (BURST - 1))
     for _ in range(100):
-        limiter.charge("alice", "shell")
-        limiter.refund("alice", "shell")
+        limiter.accept("alice", "shell")
     assert count_allowed(limiter, [("alice", "shell")] * 5) == 1
 
 
@@ -77,8 +75,7 @@ def test_an_account_earns_a_sprayer_only_one_guess_in_each_interval(limiter, clo
             while guesses < 100:
                 limiter.charge(f"user-{guesses}", "thief")
                 guesses += 1
-                limiter.charge("mallory", "thief")
-                limiter.refund("mallory", "thief")
+                limiter.accept("mallory", "thief")
         assert guesses == PER_SOURCE.burst + 1
         clock.now_s += CREDIT_INTERVAL_S + 1
 
