@@ -10,7 +10,6 @@ neither is preferred. A password that was changed in between is therefore lost i
 import math
 from collections.abc import Callable, Iterator, Mapping
 from enum import StrEnum, auto
-from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -68,7 +67,8 @@ def _limits(then: User, now: User, defaults: UserLimits) -> UserLimits | None:
             limit_minor = getattr(defaults.overridden_by(own), name)
             return math.inf if limit_minor is None else limit_minor
 
-        return getattr(min(first, last, key=in_force), name)
+        lower_minor: int | None = getattr(min(first, last, key=in_force), name)
+        return lower_minor
 
     first, last = then.limits or NO_LIMITS, now.limits or NO_LIMITS
     lower = UserLimits(*map(choose_lower, first.__struct_fields__))
@@ -158,8 +158,8 @@ _USER_RULES: Mapping[str, Callable[[User, User], Any]] = {
 
 def take_user_back(then: User, now: User, now_us: int, default_limits: UserLimits) -> User:
     """Return the record of a user after going back. If it differs from ``then``, pass it to `stamp`."""
-    rules = {**_USER_RULES, "limits": partial(_limits, defaults=default_limits)}
-    user = User(**{name: rules[name](then, now) for name in User.__struct_fields__})
+    fields = {name: _USER_RULES[name](then, now) for name in User.__struct_fields__ if name != "limits"}
+    user = User(**fields, limits=_limits(then, now, default_limits))
     if then.role != now.role and user.is_enabled:  # Each role can do something that the other roles cannot.
         user = lock(user, now_us)
     if not _has_login(user) and (_has_login(now) or now.activation) and then != now:

@@ -4,6 +4,7 @@ The tests are in one file so that they share one cluster. A test that changes a 
 """
 
 import csv
+import json
 import re
 import shlex
 from concurrent.futures import ThreadPoolExecutor
@@ -63,7 +64,8 @@ def cluster(tmp_path_factory):
         path, own = folder / "cluster.yaml", cluster.console_url.removeprefix("http://")
         # The gateway accepts passkeys only from the addresses in cluster.yaml, such as that of a load balancer.
         console = f"replicas: ['{own}']\n  address: {address}\n  audience: customers"
-        path.write_text(path.read_text().replace(f"address: {own}", console) + "\nliveness: {hung_after: 5m}\n")
+        settings = "\nliveness: {hung_after: 5m}\ndefault_limits: {per_payment: 7654321}\n"
+        path.write_text(path.read_text().replace(f"address: {own}", console) + settings)
         cluster.run("up")
         cluster.config, cluster.url = load_config(path), f"http://{address}"
         with (
@@ -1801,6 +1803,20 @@ def test_a_link_registers_a_passkey_and_survives_one_from_another_site(cluster, 
         assert is_logged_in(form.visitor) == (status == 200)
     login = form.visitor.get("/login").form("/login/passkey")
     assert (login.submit(confirm(login, device)).status, log_in(cluster, user)) == (200, None)
+
+
+def test_the_default_limit_is_enforced_and_shown_unless_the_user_has_their_own(cluster, visit, newcomer):
+    with cluster.client(newcomer) as client:
+        for own, shown_minor, reason in (
+            ("9000000", 900_000_000, "insufficient_funds"),
+            ("none", 765_432_100, "user_limit_exceeded"),
+        ):
+            cluster.run("user", "set", newcomer, "--per-payment", own)
+            assert client.pay(f"{newcomer}@ICICI", "bob@HDFC", "8000000", "INR").reason == reason
+            [row] = json.loads(cluster.run("user", "ls", newcomer, "-o", "json").stdout)["users"]
+            assert (row["per_payment_minor"], row["per_day_minor"]) == (shown_minor, None)
+            shown = " ".join(visit("dave").get(f"/users/{newcomer}").texts("dd")).replace(",", "")
+            assert str(shown_minor // 100) in shown
 
 
 def test_an_operator_sets_and_removes_limits_and_a_merchant_and_opens_an_account(cluster, visit, newcomer):
