@@ -41,6 +41,11 @@ def check_drift(config: ClusterConfig, nodes: Nodes) -> Iterator[str]:
         running.pop(ledger.name, None)  # If it is missing, the bank is too, or its settings have changed.
     for name in running:
         yield f"{name} is running, but is not in cluster.yaml: {_RESTART}"
+    yield from check_changed_settings(config)
+
+
+def check_changed_settings(config: ClusterConfig) -> Iterator[str]:
+    """Yield a message if a running supervisor was started with other settings, which only a restart applies."""
     with suppress(SupervisorNotRunning):
         at_start = fetch_supervisor(config.folder.control_socket)["settings"]
         if changed := [

@@ -78,6 +78,7 @@ def apply(
     from interbank import OutcomeUnknown, TlsError, Unavailable
     from interbank.errors import SnapshotExpired
     from orchestrator.admin.apply import Confirm, apply_declarations, wait_for_gateway
+    from orchestrator.admin.drift import check_changed_settings
     from orchestrator.admin.users import is_running
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.deploy.first_start import apply_first_start
@@ -98,6 +99,8 @@ def apply(
         error = click.ClickException(message if is_running(config) else f"{message}, after `cluster up`")
         error.exit_code = OUTCOME_UNKNOWN  # type: ignore[misc]
         raise error from cause
+    if not (start_id or config.deployment):
+        applied.notes.extend(check_changed_settings(config))
     if not (dry_run or start_id or config.deployment):
         _resume_rejected_start(folder)
     summary = ["Nothing was changed: this is a dry run."] if dry_run else []

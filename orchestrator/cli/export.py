@@ -173,11 +173,15 @@ def host(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster export host && sudo cp host/payments.service /etc/systemd/system
     """
+    from orchestrator.admin.drift import check_changed_settings
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.deploy.host import export_host
 
-    target = target or Path("host")
-    paths = export_host(load_config(folder.config), target)
+    config, target = load_config(folder.config), target or Path("host")
+    # A running staff's console accepts passwords until it is restarted, so it must not be published before.
+    if problem := next(check_changed_settings(config), ""):
+        raise click.ClickException(f"nothing was written, because {problem}")
+    paths = export_host(config, target)
     print_result(output, f"Wrote {' and '.join(map(str, paths))}.", written=str(target))
 
 

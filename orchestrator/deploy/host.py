@@ -8,6 +8,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from interbank.names import split_address
+from nodes.common.errors import CommandError
 from orchestrator.config.schema import ConsoleConfig, ServerConfig
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.deploy.processes import render, write_export
@@ -27,7 +28,7 @@ class _Site(NamedTuple):
 def export_host(config: ClusterConfig, target: Path) -> list[Path]:
     """Write the unit into ``target``, and the site if the console has a public HTTPS URL. Return their paths.
 
-    Raises `CommandError` if other users can write to ``target``.
+    Raises `CommandError` if other users can write to ``target``, or if a unit cannot name the cluster's directory.
     """
     files = {"payments.service": _render_unit(config)}
     if (console := config.console) and (sites := _list_sites(console)):
@@ -41,13 +42,17 @@ def export_host(config: ClusterConfig, target: Path) -> list[Path]:
 
 def _render_unit(config: ClusterConfig) -> bytes:
     folder = config.folder
+    if not (directory := str(folder.root)).isprintable() or directory.endswith(("\\", " ")):
+        raise CommandError(
+            f"systemd cannot use the directory {directory!r}: rename it, and run `cluster export host`"
+        )
     # A checkout's script also updates its virtual environment after an upgrade.
     home = os.environ.get("CLUSTER_HOME")
     program = [f"{home}/cluster"] if home else [sys.executable, "-P", "-m", "orchestrator"]
     return render(
         "supervisor.service",
         user=folder.config.stat().st_uid,
-        directory=str(folder.root).replace("%", "%%"),
+        directory=directory.replace("%", "%%"),
         down=command_line(*program, "down", "--file", folder.config_name),
         up=command_line(*program, "up", "--foreground", "--file", folder.config_name),
     )

@@ -227,3 +227,27 @@ def test_the_units_commands_take_over_a_running_cluster_and_restart_a_killed_one
                 assert supervisor.wait() == code
     finally:
         call(tmp_path, "down")
+
+
+def test_a_request_for_the_staffs_host_cannot_pass_another_host_name_to_the_console(host):
+    request = "GET https://staff.campus.example/login HTTP/1.1\r\nHost: elsewhere.example\r\n\r\n"
+    plain = socket.create_connection(("127.0.0.1", host.port), 60)
+    with host.tls.wrap_socket(plain, server_hostname="localhost") as connection:
+        connection.sendall(request.encode())
+        assert connection.recv(12) == b"HTTP/1.1 200", "the console would refuse the name in the header"
+
+
+def test_a_setting_that_needs_a_restart_is_reported_by_apply_and_stops_the_export(host):
+    config = host.folder / "cluster.yaml"
+    original = config.read_text()
+    config.write_text(original.replace("staff.campus.example", "office.campus.example"))
+    try:
+        assert "cluster down" in call(host.folder, "apply").stderr
+        assert call(host.folder, "export", "host").returncode == 1
+    finally:
+        config.write_text(original)
+
+
+def test_a_directory_name_cannot_add_a_line_to_the_unit(tmp_path):
+    assert call(tmp_path, *INIT, "x\nExecStartPre=+false").returncode == 1
+    assert not list(tmp_path.rglob("payments.service"))
