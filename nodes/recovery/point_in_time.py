@@ -119,7 +119,7 @@ async def choose_backup(latest: GatewayStore, backups: Sequence[Backup], to_us: 
             if to_us == END_OF_BACKUP or oldest_us <= to_us:
                 return backup
     choice = "omit --to to recover the whole history"
-    if oldest_us is not None:
+    if oldest_us is not None and oldest_us + 999_999 <= ends_at_us:
         choice = f"choose a time from {format_time(oldest_us + 999_999)} to {format_time(ends_at_us)}"
     raise RecoveryError(
         "nothing was changed, because going back needs a backup of this history from before that time, and"

@@ -18,6 +18,7 @@ from nodes.common.errors import CommandError, ConfigError
 from nodes.common.local_time import set_zone
 from nodes.common.location import MANIFEST, Location
 from nodes.common.lock import cluster_lock, is_held
+from nodes.control.codes import EventCode
 from nodes.core.limits import UserLimits
 from nodes.core.process_names import GATEWAY
 from nodes.core.providers import STAFF
@@ -87,6 +88,8 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
                 result.databases[node].previous = str(retire_file(folder, node, locations[node]))
             if options.backup and result.backup and result.recovered:  # A new machine knows no other directory.
                 add_backup_directory(folder, Path(result.backup).parent)
+            if result.recovered:  # The supervisor then takes a backup of the new history when it starts.
+                folder.job_record(EventCode.BACKUP).unlink(missing_ok=True)
             result.notes = filled.notes
             folder.restoring.unlink(missing_ok=True)
     return result

@@ -79,13 +79,17 @@ def delete_old_backups(folder: ClusterFolder, new: Path, keep: int) -> list[Path
 
     Only authenticated backups of this cluster that are in the same directory under their default name are counted
     or deleted, except for those with a `Backup.keep_marker`. A backup that is later in the history than ``new``
-    always stays, so two concurrent commands cannot delete each other's backups. Raises OSError.
+    always stays, so two concurrent commands cannot delete each other's backups. After a recovery that has begun a
+    timeline, nothing is deleted until that timeline has ``keep`` backups. Raises OSError.
     """
     new = new.resolve()
     backups, _ = find_backups(new.parent, require_backup_key(folder), folder.read_cluster_id())
     paths = [backup.path for backup in backups if not backup.keep_marker.exists()]
     own = [path for path in paths if path.parent == new.parent and path.match(_NAME_PATTERN)]
-    expired = list(dropwhile(lambda path: path != new, own))[keep:]
+    candidates = list(dropwhile(lambda path: path != new, own))
+    timelines = {backup.manifest.timeline for backup in backups if backup.path in candidates[:keep]} - {0}
+    # The last backups of an earlier timeline may be of a discarded history, and must not displace older ones.
+    expired = candidates[keep:] if len(timelines) <= 1 else []
     for path in expired:
         with suppress(FileNotFoundError):  # A concurrent command has deleted it.
             discard(path)

@@ -72,6 +72,7 @@ NAME_FORMAT = "%Y-%m-%dT%H-%M-%SZ"
 _INCONSISTENT = "no backup was made, because the databases are inconsistent"
 _ATTEMPTS = 3
 _LOCK_TIMEOUT_S = 60.0
+_OWNER = ".owner"
 
 
 class BadRecords(CommandError):
@@ -94,15 +95,32 @@ class BackupResult(NamedTuple):
 def reserve_target(folder: ClusterFolder, directory: Path) -> Iterator[Path]:
     """Yield the path for a new backup in the configured ``directory``, and keep other such backups waiting.
 
-    Raises `CommandError` if another backup does not finish soon, or if the directory's disk is not mounted. An
-    unattended backup would otherwise fill the disk below the mount point, and would look like a success.
+    Raises `CommandError` if another backup does not finish soon, if the directory belongs to another cluster, or
+    if its disk is not mounted. An unattended backup would otherwise fill the disk below the mount point.
     """
     with file_lock(folder.backup_lock, timeout_s=_LOCK_TIMEOUT_S):
         if problem := explain_missing_mount(folder, directory):
             raise CommandError(f"no backup was made, because {problem}")
+        _claim_directory(folder, directory)
         while (target := directory / datetime.now(UTC).strftime(NAME_FORMAT)).exists():
             time.sleep(0.1)  # The previous backup began in this second.
         yield target
+
+
+def _claim_directory(folder: ClusterFolder, directory: Path) -> None:
+    """Keep a recovered copy of the cluster, which has the same settings, out of the original's backups."""
+    root, marker = folder.root.resolve(), directory / _OWNER
+    if directory.resolve().is_relative_to(root):
+        return
+    with suppress(OSError):  # The backup itself reports a directory that cannot be written.
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not (marker.exists() and marker.stat().st_size):  # A full disk leaves an empty file.
+            marker.write_text(f"{root}\n")
+        if (owner := marker.read_text().removesuffix("\n")) != str(root):
+            raise CommandError(
+                f"no backup was made, because {directory} belongs to the cluster in {owner}: choose another"
+                f" `backups.directory`, or delete {marker} if that cluster is gone for good"
+            )
 
 
 def take_backup(

@@ -46,6 +46,7 @@ from nodes.storage.gateway_tables import save_endpoints
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
 from orchestrator.admin.users import LINK_EXPIRED, describe_status
+from orchestrator.backup.retention import delete_old_backups
 from orchestrator.cli.backup import backup
 from orchestrator.cli.recover import recover, restore
 from tests.support.checkout import approval, charge, grant, reason_of, request
@@ -462,6 +463,18 @@ def test_the_shells_outbox_forgets_only_the_discarded_payments(site, paid):
     site.recover(to_us=MOMENT_US)
     assert [item.request for item in outbox.items("alice")] == [kept.request, waiting.request]
     assert outbox.waiting("alice") == [waiting]
+
+
+@pytest.mark.usefixtures("paid")
+def test_a_discarded_backup_does_not_displace_the_one_from_before_the_step_back(site):
+    def back_up(day):
+        return delete_old_backups(site.folder, site.back_up(f"2030-01-0{day}T00-00-00Z"), keep=2)
+
+    valid = (site.root / "backups/first").rename(site.root / "backups/2030-01-01T00-00-00Z")
+    (job := site.folder.job_record("backup")).write_text("{}")
+    back_up(2), site.recover(to_us=MOMENT_US), site.pay()
+    assert (back_up(3), job.exists()) == ([], False)
+    assert valid in back_up(4)
 
 
 def test_a_pruned_log_still_allows_a_step_back_and_its_undoing(site, monkeypatch):

@@ -17,6 +17,7 @@ from orchestrator.admin.doctor import run_checks
 from orchestrator.backup.recover_cluster import recover_cluster
 from orchestrator.backup.retention import delete_old_backups
 from orchestrator.cli.backup import backup as backup_command
+from orchestrator.config.paths import ClusterFolder
 from tests.support.backups import back_up, pay, restore_backup
 from tests.support.backups import folder as folder
 from tests.support.disks import Disk
@@ -151,6 +152,16 @@ def test_two_backups_with_the_settings_never_overlap(folder, monkeypatch):
     with file_lock(folder.backup_lock):
         assert CliRunner().invoke(backup_command, [f"--file={folder.config}"]).exit_code == 1
     assert not (folder.root / "nas").exists()
+
+
+def test_a_copy_of_the_cluster_neither_writes_nor_deletes_in_the_originals_directory(folder, tmp_path):
+    configure(folder, f"{{directory: {tmp_path}/nas, keep: 1}}")
+    original, _ = run_backup(folder)
+    copy = ClusterFolder(shutil.copytree(folder.root, tmp_path / "drill"))
+    assert CliRunner().invoke(backup_command, [f"--file={copy.config}"]).exit_code == 1
+    assert list((tmp_path / "nas").glob("2*")) == [original]
+    (tmp_path / "nas/.owner").unlink()
+    run_backup(copy)
 
 
 def test_the_settings_delete_nothing_in_another_directory(folder):
