@@ -14,6 +14,7 @@ from tests.support.browser import PHONE, Device, button, confirm, look_at
 from tests.support.replicated import ReplicatedCluster
 from tests.support.running_cluster import RunningCluster
 from tests.support.safeguards import decline_safeguards
+from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -343,6 +344,8 @@ def test_two_operators_with_passkeys_replace_the_lost_passkeys_of_a_customer(clu
         config.write("second_approver: true\n")
     cluster.run("apply", "--add-only")
     second = log_in(cluster, "heidi", "/")
+    # The console learns of the setting from the gateway's next health check.
+    wait_until(lambda: second.reload() and second.get_by_role("link", name="Proposals").count(), "the setting")
     page = log_in(cluster, "dave", "/users/heidi?verb=invite")
     expect(page.locator(".command")).to_have_text("./cluster user invite heidi")
     assert "own proposals by logging in as dave" not in cluster.run("doctor", expect=None).stdout

@@ -121,6 +121,8 @@ def test_another_replica_sends_what_a_lost_sender_had_begun_and_what_follows(clu
     answer.set()
     later = pay()
     assert {each["payment_id"] for each in bob.attempts(endpoint, 2)} == {unanswered, later}
+    # The status reports the last health checks, which can be older than the failover.
+    wait_until(lambda: cluster.nodes()[follower.name].replica["is_leader"], "a health check of the new sender")
     os.kill(cluster.nodes()[sender.name].pid, signal.SIGCONT)
     cluster.run("chaos", "resume", sender.name)
     assert roles(cluster)[0].name == follower.name
