@@ -107,6 +107,7 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
     checks: dict[str, Callable[[ClusterConfig], Iterator[CheckResult]]] = {
         "commit log": _check_commit_log,
         "backups": _check_backups,
+        "settings": _check_omissions,
         "leftovers": _check_leftovers,
         "users": _check_users,
         "certificates": _check_certificates,
@@ -185,6 +186,19 @@ def _check_backups(config: ClusterConfig) -> Iterator[CheckResult]:
     if needs_backups and not config.backups:
         advice = "add `backups: {directory: /mnt/backups}` to cluster.yaml, and restart the cluster"
         yield CheckResult("backups", "warn", "the supervisor neither takes nor watches any backups", advice)
+
+
+def _check_omissions(config: ClusterConfig) -> Iterator[CheckResult]:
+    """Name the settings that `cluster init` writes for a public console, unless cluster.yaml makes a choice."""
+    if config.demo or config.is_test or not (config.console and config.console.public_url):
+        return
+    for key, effect, example in (
+        ("default_limits", "a stolen phone can spend a whole balance", "{per_payment: 200, per_day: 500}"),
+        ("settlement", "no month closes by itself", "{close_every: month}"),
+    ):
+        if key not in config.model_fields_set:
+            advice = f"add `{key}: {example}`, or `{key}: {{}}` to decline, and restart the cluster"
+            yield CheckResult("settings", "warn", f"cluster.yaml has no `{key}`, so {effect}", advice)
 
 
 def _check_leftovers(config: ClusterConfig) -> Iterator[CheckResult]:

@@ -78,6 +78,16 @@ def test_a_real_cluster_without_scheduled_backups_is_told_so_but_a_demo_is_not(f
         assert "backups" not in [result.check for result in problems(folder)]
 
 
+@pytest.mark.parametrize(
+    ("lines", "lacking"),
+    [("", 2), ("default_limits: {per_day: 500}", 1), ("default_limits: {}\nsettlement: {}", 0)],
+)
+def test_a_public_cluster_is_told_of_the_settings_about_which_it_has_made_no_choice(folder, lines, lacking):
+    console = "console: {address: localhost:1, public_url: 'https://pay.example'}"
+    folder.config.write_text(f"{folder.config.read_text()}{console}\n{lines}")
+    assert [result.check for result in problems(folder)].count("settings") == lacking
+
+
 def test_leftovers_are_listed_with_their_sizes_and_a_command_that_deletes_them(folder):
     names = "HDFC.db.before-recovery-1", "api.db.migrated", "before-restore-1/HDFC.db", "replaced/users.json.1"
     for path in *map(folder.state.joinpath, names), folder.root / "commit-log/gateway/set-aside-1/1.log":
