@@ -41,6 +41,8 @@ _CHECKPOINT = "backup-checkpoint.json"
 _PARTIAL_CHECKPOINT = "backup-partial-checkpoint.json"
 _MANIFEST_BYTES_MAX = 16 * 1024 * 1024
 _CHUNK_BYTES = 1024 * 1024
+_FULL_AUDIT_INTERVAL_US = 156 * 3_600_000_000
+"""Half a day short of a week, so that the seventh daily backup counts however late the first one ended."""
 _USE_ANOTHER = "use another copy of this backup, or an earlier backup"
 
 
@@ -95,6 +97,12 @@ class Manifest(Struct, frozen=True):
     """The gateway's timeline, or 0 if it is unknown. Release 2.0.0 recorded it only for a stopped cluster."""
     number: int = 0
     """One more than the highest number of the backups that existed beside this one when it was taken."""
+    audited_at_us: int = 0
+    """When a backup last audited all records, or 0 if that is unknown, as it is before release 3.1."""
+
+    def is_full_audit_due(self, now_us: int) -> bool:
+        """Return whether the last full audit is about a week old, or lies in the future."""
+        return not 0 <= now_us - self.audited_at_us < _FULL_AUDIT_INTERVAL_US
 
     def predates(self, timeline: int) -> bool:
         """Return whether ``timeline`` began after this backup. A timeline's number is at least its start time."""
@@ -215,8 +223,10 @@ def write_manifest(  # noqa: PLR0913 - the fields of a manifest
         files = dict(zip(names, pool.map(_hash_file, map(root.joinpath, names)), strict=True))
     older = previous.manifest.heads if previous else {}
     heads = {**report.checkpoint.heads, **{bank: older.get(bank) or genesis_head(bank) for bank in report.absent}}
+    now_us = clock.wall_us()
+    audited_at_us = previous.manifest.audited_at_us if previous else now_us
     manifest = Manifest(
-        clock.wall_us(), Contents.of(report), heads, files, cluster_id, fingerprint(key), timeline, number
+        now_us, Contents.of(report), heads, files, cluster_id, fingerprint(key), timeline, number, audited_at_us
     )
     content = json.encode(manifest)
     envelope = _Envelope(_FORMAT, _KIND, sha256(content).hexdigest(), Raw(content), _sign(key, content))

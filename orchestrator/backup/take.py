@@ -31,6 +31,7 @@ from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import AuditReport, audit
 from nodes.audit.reconcile import Finding, summarize_findings
 from nodes.audit.remote import DamagedNode
+from nodes.common.clock import clock
 from nodes.common.errors import CommandError
 from nodes.common.location import Location
 from nodes.common.lock import cluster_read_lock, file_lock
@@ -129,8 +130,9 @@ def take_backup(
     """Create a backup in the directory ``target`` atomically.
 
     ``previous`` is the backup to build on, or a directory of backups, and defaults to the parent of ``target``. If
-    it is unusable, or if ``from_scratch`` is set, all records are read. Raises `CommandError`, `DatabaseError`, or
-    `interbank.ClientError` if the gateway is unavailable.
+    it is unusable, or if ``from_scratch`` is set, all records are read. A cluster with scheduled backups also
+    reads all records once a week. Raises `CommandError`, `DatabaseError`, or `interbank.ClientError` if the
+    gateway is unavailable.
     """
     folder = config.folder
     try:
@@ -145,7 +147,8 @@ def take_backup(
             if previous and not (backups or errors):
                 causes.append(f"{previous} contains no backup")
             destination.require_space(_measure_databases(ClusterFolder(newest.path) if newest else folder))
-            if newest and not from_scratch:
+            is_audit_due = config.backups and newest and newest.manifest.is_full_audit_due(clock.wall_us())
+            if newest and not (from_scratch or is_audit_due):
                 try:
                     built = _build(config, staging, newest)
                 except BackupError as error:

@@ -38,7 +38,7 @@ def _find_backup(shop: Shop) -> list[psutil.Process]:
     """Return the processes of the scheduled backup, if it is running."""
     for child in psutil.Process(fetch_supervisor(shop.folder.control_socket)["pid"]).children():
         with suppress(psutil.NoSuchProcess):
-            if "--from-scratch" in child.cmdline():
+            if "backup" in child.cmdline():
                 return [child, *child.children(recursive=True)]
     return []
 

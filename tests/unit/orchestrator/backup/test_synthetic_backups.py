@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from interbank.blocking import run_without_loop
+from nodes.common.clock import clock
 from nodes.common.errors import CommandError
 from nodes.common.location import MANIFEST
 from nodes.core.followups import refund_of
@@ -125,6 +126,16 @@ def test_only_a_backup_from_scratch_reads_the_old_records(folder, backups):
     with pytest.raises(CommandError, match="were altered"):
         save_as(folder, "wednesday")
     assert restore_and_audit(folder, save_as(folder, "wednesday", since="tuesday")) == 2
+
+
+@pytest.mark.parametrize(("settings", "full_days"), [("backups: {}", [0, 7, 14]), ("", [0])])
+def test_scheduled_backups_read_all_records_once_a_week(folder, monkeypatch, settings, full_days):
+    folder.config.write_text(f"{folder.config.read_text()}\n{settings}")
+    start_us, previous = clock.wall_us(), {}
+    for day in 0, 6, 7, 13, 14:
+        monkeypatch.setattr(clock, "wall_us", lambda day=day: start_us + day * 86_400_000_000)
+        previous[day] = back_up(folder, f"day-{day}").previous
+    assert [day for day, path in previous.items() if path is None] == full_days
 
 
 @pytest.mark.parametrize("name", ["state/HDFC.db", "backup-checkpoint.json", MANIFEST])
