@@ -45,6 +45,8 @@ class WarningCode(StrEnum):
     LEDGER_BEHIND = auto()
     CEILING_NEARLY_REACHED = auto()
     # Added by the orchestrator.
+    ALERTS_FAILING = auto()
+    HEARTBEAT_FAILING = auto()
     APPLY_REJECTED = auto()
     BANK_DISCONNECTED = auto()
     WEB_NOT_SERVING = auto()

@@ -58,6 +58,7 @@ class EventCode(StrEnum):
     FILE_RECREATED = "file-recreated"
     APPLIED = "applied"
     NOT_APPLIED = "not-applied"
+    ALERT = "alert"
     CERTIFICATE_RENEWAL = "certificate-renewal"
     BACKUP = "backup"
 

@@ -2,11 +2,16 @@
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from typing import NamedTuple
 
 from nodes.common.warning_codes import NodeWarning, WarningCode
 from nodes.control.client import Nodes, all_ready, is_leader
 from nodes.control.node_status import Counters, NodeStatus, OwnLedgerCounters
-from nodes.core.process_names import WEB
+from nodes.core.process_names import GATEWAY, WEB
+
+NOT_SERVING, IN_DOUBT, UNBALANCED = "not_serving", "in_doubt_too_long", "ledgers_unbalanced"
+"""The codes of the problems that the status shows in its table and summary, instead of as warnings."""
+IN_DOUBT_LIMIT_S = 10
 
 _BALANCE_CHECK_LIMIT_S = 60
 """How long the gateway's balance check may be unable to run before a warning. A delay after a start is normal."""
@@ -14,6 +19,62 @@ _CONNECTING_S = 0.5
 """A bank counts a stream as open somewhat earlier than the gateway."""
 _OVERDUE_DAYS = 28
 """If a remote bank's certificate has only this many days left, its renewal has been failing for two days."""
+
+
+class Problem(NamedTuple):
+    """Something that needs attention. It may leave the cluster, so it consists only of a code and nodes' names."""
+
+    node: str
+    code: str
+    bank: str = ""
+
+
+def find_problems(nodes: Nodes, *, unsteady_s: float) -> Iterator[Problem]:
+    """Yield everything that makes the status unhealthy, possibly more than once.
+
+    A process still counts as not serving for ``unsteady_s`` after a crash, so that a quick restart hides nothing.
+    """
+    node_of = {node.name: node.node for node in nodes}  # A warning stays the same problem after a failover.
+    banks = {node.node for node in nodes if node.role == "bank"}
+    for name, warning in find_warnings(nodes):
+        yield Problem(node_of[name], warning.code.value, warning.subject if warning.subject in banks else "")
+    crashed = [
+        node for node in nodes if node.restarts and node.started_at and seconds_since(node.started_at) < unsteady_s
+    ]
+    for node in (*find_unavailable(nodes), *crashed):
+        yield Problem(node.node, WarningCode.WEB_NOT_SERVING.value if node.role in WEB else NOT_SERVING)
+    if is_in_doubt_too_long(nodes):
+        yield Problem(GATEWAY, IN_DOUBT)
+    if gateway_counters(nodes).get("balance_check_failed"):
+        yield Problem(GATEWAY, UNBALANCED)
+
+
+def find_unavailable(nodes: Nodes) -> Nodes:
+    """Return the processes of each node that does not serve."""
+    serving = {node.node for node in nodes if node.is_ready}
+    # Followers are ready as long as they reach their leader, even if that cannot take payments.
+    serving -= {node.node for node in nodes if is_leader(node) and not node.is_ready}
+    return [node for node in nodes if node.node not in serving]
+
+
+def is_in_doubt_too_long(nodes: Nodes) -> bool:
+    """Return whether a transaction has been in doubt for too long.
+
+    After a bank or the gateway restarts, older transactions are allowed the full time limit again.
+    """
+    current = leaders(nodes)
+    restarted = {
+        node.node for node in current if node.started_at and seconds_since(node.started_at) <= IN_DOUBT_LIMIT_S
+    }
+    return any(
+        oldest_in_doubt_s(node) > IN_DOUBT_LIMIT_S and restarted.isdisjoint((node.node, "gateway"))
+        for node in current
+    )
+
+
+def oldest_in_doubt_s(node: NodeStatus) -> float:
+    """Return the age of the oldest transaction that is in doubt at a process, or 0 if there is none."""
+    return node.counters.get("oldest_in_doubt_ms", 0) / 1000
 
 
 def is_down(nodes: Nodes) -> bool:

@@ -40,6 +40,7 @@ from orchestrator.admin.drift import check_drift
 from orchestrator.admin.providers import declare_provider
 from orchestrator.admin.status import describe_nodes, exit_code, summarize
 from orchestrator.admin.users import has_served, is_running, list_users
+from orchestrator.config.alert_urls import explain_silence
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.passkey_hosts import check_passkey_hosts
 from orchestrator.config.paths import ClusterFolder
@@ -108,6 +109,7 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
         "commit log": _check_commit_log,
         "backups": _check_backups,
         "settings": _check_omissions,
+        "alerts": _check_alerts,
         "leftovers": _check_leftovers,
         "users": _check_users,
         "certificates": _check_certificates,
@@ -199,6 +201,17 @@ def _check_omissions(config: ClusterConfig) -> Iterator[CheckResult]:
         if key not in config.model_fields_set:
             advice = f"add `{key}: {example}`, or `{key}: {{}}` to decline, and restart the cluster"
             yield CheckResult("settings", "warn", f"cluster.yaml has no `{key}`, so {effect}", advice)
+
+
+def _check_alerts(config: ClusterConfig) -> Iterator[CheckResult]:
+    if path := config.alert_urls_file:
+        problem = explain_silence(path)
+        yield (
+            _from_message("alerts", "warn", problem) if problem else CheckResult("alerts", "ok", f"set in {path}")
+        )
+    elif not (config.demo or config.is_test):
+        advice = "add `alerts: {}` to cluster.yaml, as docs/how-to/operations.md#send-alerts describes"
+        yield CheckResult("alerts", "warn", "the supervisor sends no alerts", advice)
 
 
 def _check_leftovers(config: ClusterConfig) -> Iterator[CheckResult]:

@@ -15,19 +15,23 @@ from nodes.control.client import Nodes, SupervisorNotRunning, all_ready, fetch_n
 from nodes.control.codes import ReasonCode
 from nodes.control.node_status import Health, NodeStatus
 from nodes.presentation.status import (
+    IN_DOUBT_LIMIT_S,
     balance_check_obstacle,
     certificate_days,
     count_in_doubt,
     describe_backup,
     describe_own_ledger,
     find_broken_links,
+    find_unavailable,
     find_warnings,
     gateway_counters,
     is_balance_check_overdue,
     is_down,
+    is_in_doubt_too_long,
     leaders,
     list_warnings,
     node_warnings,
+    oldest_in_doubt_s,
     seconds_since,
     stale_credentials,
 )
@@ -42,7 +46,6 @@ IN_DOUBT_TOO_LONG = 4
 NEEDS_ATTENTION = 16
 
 _BACKUP_WARNINGS = WarningCode.BACKUP_FAILED, WarningCode.BACKUP_MISSING, WarningCode.BACKUP_OVERDUE
-_IN_DOUBT_LIMIT_S = 10
 _RENEWAL_DAYS = 30
 
 _WIDE_COLUMNS = ("address", "version")
@@ -89,14 +92,11 @@ def describe_nodes(folder: ClusterFolder) -> Nodes:
 
 def exit_code(nodes: Nodes) -> int:
     """Return the sum of the exit codes for all problems that are present, or 0 if there are none."""
-    serving = {node.node for node in nodes if node.is_ready}
-    # Followers are ready as long as they reach their leader, even if that cannot take payments.
-    serving -= {node.node for node in nodes if is_leader(node) and not node.is_ready}
-    down = {node.role for node in nodes if node.node not in serving}
+    down = {node.role for node in find_unavailable(nodes)}
     problems = {
         GATEWAY_DOWN: "gateway" in down,
         BANK_DOWN: "bank" in down or find_broken_links(nodes),
-        IN_DOUBT_TOO_LONG: _is_in_doubt_too_long(nodes),
+        IN_DOUBT_TOO_LONG: is_in_doubt_too_long(nodes),
         AUDIT_FAILED: gateway_counters(nodes).get("balance_check_failed"),
         NEEDS_ATTENTION: any(any(node_warnings(node, nodes)) for node in nodes),
     }
@@ -119,11 +119,13 @@ def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
         return warning.code in (
             WarningCode.COMMIT_LOG_BEHIND,
             WarningCode.TRANSACTION_LOG_BEHIND,
+            WarningCode.ALERTS_FAILING,
+            WarningCode.HEARTBEAT_FAILING,
             *_BACKUP_WARNINGS,
         )
 
     def has_just_connected(node: NodeStatus) -> bool:
-        return bool(node.connected_at) and node.checked_at - node.connected_at <= _IN_DOUBT_LIMIT_S
+        return bool(node.connected_at) and node.checked_at - node.connected_at <= IN_DOUBT_LIMIT_S
 
     def without_expected(node: NodeStatus) -> NodeStatus:
         counters = node.counters
@@ -141,21 +143,6 @@ def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
     ]
     code = exit_code(counted)
     return code & ~BANK_DOWN if all_ready([node for node in nodes if node.state != "REMOTE"]) else code
-
-
-def _is_in_doubt_too_long(nodes: Nodes) -> bool:
-    """Return whether a transaction has been in doubt for too long.
-
-    After a bank or the gateway restarts, older transactions are allowed the full time limit again.
-    """
-    current = leaders(nodes)
-    restarted = {
-        node.node for node in current if node.started_at and seconds_since(node.started_at) <= _IN_DOUBT_LIMIT_S
-    }
-    return any(
-        _oldest_in_doubt_s(node) > _IN_DOUBT_LIMIT_S and restarted.isdisjoint((node.node, "gateway"))
-        for node in current
-    )
 
 
 def hint(nodes: Nodes) -> str:
@@ -196,7 +183,7 @@ def _hints(nodes: Nodes) -> Iterator[str]:
         yield "chaos ls"
     if not all(node.is_ready for node in nodes) or find_broken_links(nodes):
         yield "doctor" if nodes[0].state == "DEPLOYED" else "events -f"
-    if _is_in_doubt_too_long(nodes):
+    if is_in_doubt_too_long(nodes):
         yield "indoubt ls"
     yield "audit" if nodes[0].state == "DEPLOYED" else "shell"
 
@@ -292,7 +279,7 @@ def summarize(nodes: Nodes) -> str:
         f"cannot pay {', '.join(unpaid)}" if unpaid else "",
         _describe_balance_check(nodes),
         f"{in_doubt} in doubt"
-        + (f" (oldest {max(map(_oldest_in_doubt_s, leaders(nodes))):.0f} s)" if in_doubt else ""),
+        + (f" (oldest {max(map(oldest_in_doubt_s, leaders(nodes))):.0f} s)" if in_doubt else ""),
         f"backup {age} old" if (age := describe_backup(nodes)) else "",
         f"faults: {faults} active" if faults else "",
     )
@@ -375,7 +362,3 @@ def _format_uptime(uptime_s: float) -> str:
     hours, minutes = divmod(minutes, 60)
     days, hours = divmod(hours, 24)
     return (f"{days}d {hours:02}:" if days else f"{hours}:" if hours else "") + f"{minutes:02}:{seconds:02}"
-
-
-def _oldest_in_doubt_s(node: NodeStatus) -> float:
-    return node.counters.get("oldest_in_doubt_ms", 0) / 1000

@@ -13,6 +13,7 @@ from nodes.recovery.manifest import Backup
 from nodes.security.revocation_list import encode_revocations
 from nodes.security.trust_record import TrustRecord, read_trust_records
 from orchestrator.backup.keys import Keys, install_hmac_keys, learn_logged_revocations, update_certificates
+from orchestrator.config.alert_urls import read_alert_urls
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder, is_unedited_template
 from orchestrator.config.topology import ClusterConfig
@@ -167,6 +168,8 @@ def _stage_keys(
             atomic_write(staged.root / name, content)
         else:
             yield f"{folder.config_name} refers to {name}, which is not among the saved keys: provide that file."
+    if config.alerts and (path := config.alert_urls_file) and not read_alert_urls(path).send_to:
+        yield f"Nobody will receive alerts: add a URL to {config.alerts.urls_file}, and run `cluster alerts test`."
     # If the saved keys cannot verify the files, they may have been replaced after a theft.
     hmac_keys = Keys(None, None) if unauthenticated else keys
     yield from install_hmac_keys(folder, staged, hmac_keys, unauthenticated=unauthenticated)

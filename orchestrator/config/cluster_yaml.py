@@ -15,6 +15,7 @@ from orchestrator.config.cross_checks import check_sections, check_settings
 from orchestrator.config.ledger import LedgerConfig
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.schema import (
+    AlertsConfig,
     ApiConfig,
     BackupsConfig,
     BankConfig,
@@ -100,6 +101,7 @@ def _suggest_key(key: tuple[str, ...]) -> str:
         API: ApiConfig,
         CONSOLE: ConsoleConfig,
         LEDGER: LedgerConfig,
+        "alerts": AlertsConfig,
         "backups": BackupsConfig,
         "oidc": OidcConfig,
         "staff_oidc": OidcConfig,
@@ -116,4 +118,6 @@ def _suggest_key(key: tuple[str, ...]) -> str:
     similar = get_close_matches(key[-1], section.model_fields, n=1)
     if section is LedgerConfig and not similar:
         return "a connector's own settings belong in `options`"
+    if section is AlertsConfig and not similar:
+        return "URLs are secret, so they belong in the file that `urls_file` names"
     return f"did you mean {similar[0]}?" if similar else "docs/reference/cluster-yaml.md lists all keys"

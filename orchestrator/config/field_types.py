@@ -53,7 +53,7 @@ def _parse_duration(value: object) -> float:
     return seconds
 
 
-def parse_clock_offset(value: object) -> float:
+def parse_long_duration(value: object) -> float:
     """Return a duration from 1s to 1h in seconds."""
     if (seconds := _parse_duration(value)) < 1:
         raise ValueError("must be at least 1s")
@@ -134,6 +134,13 @@ def validate_path(value: object) -> object:
     if not (isinstance(value, str) and value and value.isprintable()):
         raise ValueError(f"{value!r} is not the path of a file")
     return value
+
+
+def validate_secret_path(value: object) -> object:
+    """Accept the path of a file with secret URLs, but not such a URL itself, which messages would then show."""
+    if "://" in str(value):
+        raise ValueError("must be the path of a file; put the URLs into that file")
+    return validate_path(value)
 
 
 def _parse_address(text: str) -> str:

@@ -6,12 +6,14 @@ from pathlib import Path
 import yaml
 
 from nodes.common.errors import CommandError, ConfigError
+from orchestrator.config import alert_urls
 from orchestrator.config.cluster_yaml import parse_config
 from orchestrator.config.paths import CONFIG_NAME, create_files
-from orchestrator.config.schema import ApiConfig, BackupsConfig, ConsoleConfig, GatewayConfig
+from orchestrator.config.schema import AlertsConfig, ApiConfig, BackupsConfig, ConsoleConfig, GatewayConfig
 
 _FIRST_BANK_PORT = 60051
 _STAFF_ADDRESS = "localhost:5081"
+_ALERT_URLS = str(AlertsConfig.model_fields["urls_file"].default)
 _HEADER = """\
 # `cluster up` reads this file. docs/reference/cluster-yaml.md describes every key.
 # The console's first replica is for customers. The second is for staff: publish it only at `staff_public_url`.
@@ -43,9 +45,9 @@ class Installation:
     privacy_url: str | None
 
     def write(self, root: Path) -> list[Path]:
-        """Write cluster.yaml and an empty users.json into ``root``, and return their paths.
+        """Write cluster.yaml, an empty users.json and a file for alert URLs into ``root``. Return their paths.
 
-        Raises `CommandError` and writes nothing if a choice is invalid, or if either file exists.
+        Raises `CommandError` and writes nothing if a choice is invalid, or if any of the files exists.
         """
         text = _HEADER + yaml.safe_dump(self._settings(), sort_keys=False, allow_unicode=True)
         problems = [f"--bank: {bank!r} is given twice" for bank in self.banks if self.banks.count(bank) > 1]
@@ -55,7 +57,8 @@ class Installation:
             problems += [f"{_option_for(issue.key)}: {issue.message}" for issue in error.issues]
         if problems:
             raise CommandError("\n".join([*dict.fromkeys(problems), "nothing was written"]))
-        return create_files(root, {CONFIG_NAME: text, "users.json": '{"users": []}\n'})
+        files = {CONFIG_NAME: text, "users.json": '{"users": []}\n', _ALERT_URLS: alert_urls.TEMPLATE}
+        return create_files(root, files)
 
     def _settings(self) -> dict[str, object]:
         return {
@@ -68,6 +71,7 @@ class Installation:
                 **BackupsConfig().model_dump(mode="json"),
                 **({"directory": self.backup_directory} if self.backup_directory else {}),
             },
+            "alerts": {"urls_file": _ALERT_URLS},
             "gateway": {"address": GatewayConfig().address, **self._given("commit_log")},
             "banks": {
                 bank: {"address": f"localhost:{port}", **self._given("ceiling", "net_debit_cap")}

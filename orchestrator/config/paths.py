@@ -365,6 +365,11 @@ class ClusterFolder:
         """The lock that a backup holds while it writes into the directory from cluster.yaml."""
         return self.state / "backup.lock"
 
+    @property
+    def alert_state(self) -> Path:
+        """The file in which the supervisor records the current alerts and the messages that it has yet to send."""
+        return self.state / "alerts.json"
+
     def job_record(self, name: str) -> Path:
         """Return the file in which the supervisor records the last runs of a scheduled job."""
         return self.state / f"{name}.job.json"

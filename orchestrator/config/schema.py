@@ -47,12 +47,12 @@ from orchestrator.config.field_types import (
     Seconds,
     check_discovery_url,
     expand_replica,
-    parse_clock_offset,
     parse_closing_interval,
     parse_count,
     parse_database,
     parse_idle_timeout,
     parse_listen,
+    parse_long_duration,
     parse_network,
     parse_public_url,
     parse_rate_limit,
@@ -62,6 +62,7 @@ from orchestrator.config.field_types import (
     parse_times,
     require,
     validate_path,
+    validate_secret_path,
 )
 from orchestrator.config.ledger import ExampleLedgerConfig, LedgerConfig, parse_ledger
 from orchestrator.config.paths import COMMIT_LOG
@@ -687,6 +688,20 @@ class BackupsConfig(Section):
     """
 
 
+class AlertsConfig(Section):
+    """Where and when the supervisor sends alerts about the problems that `cluster status` shows."""
+
+    urls_file: Annotated[Path, BeforeValidator(validate_secret_path)] = Path("alerts.secret")
+    """The path of a private file with a line `send_to: URL` for each Apprise URL that receives the alerts, and an
+    optional line `heartbeat: URL`. An edit of that file needs no restart. A relative path starts from the
+    directory of cluster.yaml. The default is `alerts.secret`.
+    """
+    after: Annotated[float, BeforeValidator(parse_long_duration)] = 60.0
+    """How long a problem must last before an alert is sent. The alert ends when the problem has been absent for at
+    least five times as long. Write a duration from `1s` to `1h`. The default is `1m`.
+    """
+
+
 class RestartConfig(Section):
     """How the supervisor, the background process that `cluster up` starts, restarts a node that has exited."""
 
@@ -763,7 +778,7 @@ class ClusterSettings(Section):
     never limited. A change takes effect when the cluster restarts. If you omit this section, there are no default
     limits.
     """
-    max_clock_offset: Annotated[float, BeforeValidator(parse_clock_offset)] = MAX_OFFSET_DEFAULT_S
+    max_clock_offset: Annotated[float, BeforeValidator(parse_long_duration)] = MAX_OFFSET_DEFAULT_S
     """The maximum difference that is tolerated between the clocks of two nodes. A node whose clock is wrong by
     more than this takes no part in payments until the clock is corrected. Write a duration from `1s` to `1h`. The
     default is `30s`.
@@ -856,6 +871,10 @@ class ClusterSettings(Section):
     """The settings of the daily backups, such as `{directory: /mnt/backups}`. A change takes effect when the
     cluster restarts. An export uses `keep` and, except for Docker Compose, `at`, but has a directory of its own.
     If you omit this section, the supervisor takes no backups.
+    """
+    alerts: AlertsConfig | None = None
+    """The settings of the alerts. Write `alerts: {}` to use the default settings. A change takes effect when the
+    cluster restarts. An export ignores this section. If you omit it, the supervisor sends no alerts.
     """
     settlement: SettlementConfig = SettlementConfig()
     """The schedule on which the gateway closes settlement windows, such as `{close_at: "17:00"}` or

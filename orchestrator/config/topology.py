@@ -88,6 +88,11 @@ class ClusterConfig(ClusterSettings):
         return self.deployment is not None and self.deployment.is_operator_copy
 
     @property
+    def alert_urls_file(self) -> Path | None:
+        """The file with the URLs for the supervisor's alerts, or None if it sends none."""
+        return self.folder.root / self.alerts.urls_file if self.alerts and not self.deployment else None
+
+    @property
     def proxy_credentials(self) -> Path | None:
         """The path of the file with the outgoing proxy's credentials, or None if no such file is configured."""
         path = self.outgoing_proxy.credentials_file if self.outgoing_proxy else None

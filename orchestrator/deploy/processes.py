@@ -123,6 +123,8 @@ def list_omissions(config: ClusterConfig) -> Iterator[str]:
         if config.folder.signing_request(member.node).exists():
             own = f"{member.node}.key" + (f" and {member.node}.crt" if member.is_replica else "")
             yield f"{member.name} keeps its own key: on its host, put {own} next to its other files"
+    if config.alerts:
+        yield "`alerts` is not applied, because an export has no supervisor: load the Prometheus alert rules"
     if config.gateway.commit_log != Path(COMMIT_LOG):
         yield (
             f"a deployed gateway writes its commit log to {_COMMIT_LOG_PATH}, regardless of"

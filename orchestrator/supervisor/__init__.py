@@ -6,5 +6,6 @@ That object applies the rules of `restart_policy` to a child `process`, and reco
 
 Two helper processes do the work that the daemon must not do itself. `health_check` calls the nodes over gRPC, and
 the proxy of a test cluster applies the faults that `fault_leases` tracks. Every other command talks to the daemon
-through the control socket (`nodes.control`), and `down` stops the daemon.
+through the control socket (`nodes.control`), and `down` stops the daemon. `alerts` tells a person about
+the problems in the status.
 """

@@ -12,6 +12,7 @@ from typing import Any, Self
 from nodes.control.node_status import NodeSpec
 from orchestrator.config.links import Link
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.supervisor.alerts import AlertSettings
 from orchestrator.supervisor.jobs import Job
 from orchestrator.supervisor.restart_policy import RestartPolicy
 
@@ -27,6 +28,7 @@ class Plan:
     health_check_command: list[str]
     jobs: list[Job]
     apply_command: list[str] = field(default_factory=list)
+    alerts: AlertSettings | None = None
     is_test: bool = False
     links: list[Link] = field(default_factory=list)
     """The connections that pass through the fault proxy. Empty, except in a test cluster."""
@@ -64,6 +66,7 @@ class Plan:
         fields = json.loads(data)
         fields["nodes"] = [NodeSpec(**node) for node in fields["nodes"]]
         fields["jobs"] = [Job(**job) for job in fields["jobs"]]
+        fields["alerts"] = fields["alerts"] and AlertSettings(**fields["alerts"])
         fields["policy"] = RestartPolicy(**fields["policy"])
         fields["links"] = [Link(**link) for link in fields["links"]]
         return cls(**fields)

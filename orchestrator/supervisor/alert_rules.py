@@ -1,0 +1,114 @@
+"""The rules that decide when a problem becomes an alert, and what its message says. They do no IO.
+
+- An alert begins once its problem has been present for ``after_s`` in total, so a flapping problem counts too.
+- It ends once the problem has been absent for five times as long. That period doubles with each further alert
+  about the same problem, until the problem stays away for a day. This is known as flap damping.
+- A message is built only from a `Problem`, which has no free text. The text of a warning may quote a user, a
+  payment or the output of a job, and never reaches this module.
+
+All times are durations, so neither a change of the clock nor a restart can begin or end an alert.
+"""
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
+
+from nodes.common.warning_codes import WarningCode
+from nodes.presentation.status import IN_DOUBT, NOT_SERVING, UNBALANCED, Problem
+
+START_FAILED = Problem("supervisor", "start_failed")
+STATUS_UNKNOWN = Problem("supervisor", "status_unknown")
+
+_QUIET_FACTOR = 5
+_QUIET_MAX_S = 6 * 3600.0
+_SHORT_MEMORY_FACTOR = 30
+"""A problem that has caused no alert is forgotten after an absence of this many times ``after_s``."""
+_LONG_MEMORY_S = 86_400.0
+
+_CHECK_BACKUP_DISK = "Check that the backup disk is mounted and has room, and run `cluster backup`."
+_WORDING: dict[str, tuple[str, str]] = {
+    START_FAILED.code: ("the cluster cannot start", "Read the error in `journalctl -u payments`."),
+    NOT_SERVING: ("it is down, or keeps crashing", "Find the cause in `cluster events`, and run `cluster up`."),
+    IN_DOUBT: ("a payment is stuck in doubt", "Run `cluster indoubt ls`."),
+    UNBALANCED: ("the ledgers do not balance", "Run `cluster audit` at once."),
+    WarningCode.WEB_NOT_SERVING: ("it is down, or keeps crashing", "Find the cause in `cluster events`."),
+    WarningCode.DISK_NEARLY_FULL: ("its disk is nearly full, so payments are refused", "Free some disk space."),
+    WarningCode.BACKUP_FAILED: ("the scheduled backup failed", _CHECK_BACKUP_DISK),
+    WarningCode.BACKUP_MISSING: ("the last backup is missing", _CHECK_BACKUP_DISK),
+    WarningCode.BACKUP_OVERDUE: ("a backup is overdue", _CHECK_BACKUP_DISK),
+    WarningCode.ALERTS_FAILING: ("some alerts cannot be delivered", "Run `cluster alerts test`."),
+    WarningCode.HEARTBEAT_FAILING: ("the heartbeat cannot be delivered", "Run `cluster alerts test`."),
+}
+"""A summary and a first step for the commonest problems. Any other is named by its code, and `status` advises."""
+
+
+@dataclass(frozen=True, slots=True)
+class History:
+    """What is remembered of one problem."""
+
+    present_s: float = 0.0
+    """The total time for which the problem has been present since its last alert ended."""
+    absent_s: float = 0.0
+    """The time since the problem was last present."""
+    is_firing: bool = False
+    alerts: int = 0
+    """How many alerts the problem has caused."""
+
+
+def advance(history: History, *, is_present: bool, elapsed_s: float, after_s: float) -> History | None:
+    """Return the history of a problem after one more check, or None if the problem can be forgotten."""
+    if is_present:
+        history = replace(history, present_s=history.present_s + elapsed_s, absent_s=0.0)
+        if history.present_s >= after_s and not history.is_firing:
+            return replace(history, is_firing=True, alerts=history.alerts + 1)
+        return history
+    history = replace(history, absent_s=history.absent_s + elapsed_s)
+    if history.is_firing:
+        quiet_s = min(_QUIET_FACTOR * after_s * 2 ** min(history.alerts - 1, 20), _QUIET_MAX_S)
+        return replace(history, present_s=0.0, is_firing=False) if history.absent_s >= quiet_s else history
+    if history.absent_s < _SHORT_MEMORY_FACTOR * after_s:
+        return history
+    return replace(history, present_s=0.0) if history.alerts and history.absent_s < _LONG_MEMORY_S else None
+
+
+def review(
+    histories: Mapping[Problem, History],
+    present: Collection[Problem],
+    silent_nodes: Collection[str],
+    *,
+    elapsed_s: float,
+    after_s: float,
+) -> dict[Problem, History]:
+    """Return all histories after one more check. A node in ``silent_nodes`` cannot say that a problem is over."""
+    result = {}
+    for problem in dict.fromkeys((*histories, *present)):
+        history: History | None = histories.get(problem, History())
+        if history and (problem in present or problem.node not in silent_nodes):
+            history = advance(history, is_present=problem in present, elapsed_s=elapsed_s, after_s=after_s)
+        if history:
+            result[problem] = history
+    return result
+
+
+def find_news(
+    histories: Mapping[Problem, History], told: Collection[Problem], *, is_failing: bool
+) -> tuple[list[Problem], list[Problem]]:
+    """Return the alerts that have begun and those that have ended, for a service that knows of those in ``told``.
+
+    A service that ``is_failing`` is not told so, because that message could arrive only once it is untrue.
+    """
+    firing = [problem for problem, history in histories.items() if history.is_firing]
+    begun = [
+        problem
+        for problem in firing
+        if problem not in told
+        and not histories[problem].absent_s
+        and not (is_failing and problem.code == WarningCode.ALERTS_FAILING)
+    ]
+    return begun, [problem for problem in told if problem not in firing]
+
+
+def describe(problem: Problem, *, has_ended: bool) -> str:
+    """Return the line of a message that announces the beginning or the end of an alert."""
+    summary, advice = _WORDING.get(problem.code, (problem.code.replace("_", " "), ""))
+    text = f"{problem.node}: {summary}{f' ({problem.bank})' if problem.bank else ''} [{problem.code}]."
+    return f"RESOLVED {text}" if has_ended else f"PROBLEM {text} {advice}".rstrip()

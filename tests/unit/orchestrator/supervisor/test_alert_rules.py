@@ -1,0 +1,48 @@
+"""When a problem becomes an alert, and when that alert ends."""
+
+import pytest
+
+from nodes.common.warning_codes import WarningCode
+from nodes.presentation.status import Problem
+from orchestrator.supervisor.alert_rules import describe, find_news, review
+
+PROBLEM = Problem("HDFC", "disk_nearly_full")
+
+
+def announce(timeline, step_s=20.0):
+    """Return the messages, as + or - and a step's number. A step is x (present), . (absent) or ? (silent)."""
+    histories, told, messages = {}, [], []
+    for step, mark in enumerate(timeline, 1):
+        present, silent = [PROBLEM] * (mark == "x"), ["HDFC"] * (mark == "?")
+        histories = review(histories, present, silent, elapsed_s=step_s, after_s=60)
+        begun, ended = find_news(histories, told, is_failing=False)
+        told = [problem for problem in told + begun if problem not in ended]
+        messages += [f"+{step}"] * len(begun) + [f"-{step}"] * len(ended)
+    return messages
+
+
+@pytest.mark.parametrize(
+    ("timeline", "messages"),
+    [
+        pytest.param("xx" + "." * 200, [], id="a brief problem causes nothing"),
+        pytest.param("x" * 200, ["+3"], id="a lasting problem is announced once"),
+        pytest.param("xxx" + "." * 200, ["+3", "-18"], id="it ends after five quiet minutes"),
+        pytest.param("x.." * 100, ["+7"], id="a flapping problem is one alert"),
+        pytest.param(("x" + "." * 90) * 5, [], id="rare blips do not add up"),
+        pytest.param("xxx" + "?" * 200, ["+3"], id="a node's silence ends no alert"),
+        pytest.param(("xxx" + "." * 30) * 2, ["+3", "-18", "+36", "-66"], id="a second alert ends later"),
+        pytest.param(("xxx" + "." * 4397) * 2, ["+3", "-18", "+4403", "-4418"], id="a quiet day resets that"),
+    ],
+)
+def test_a_problem_is_announced_when_it_has_lasted_and_when_it_is_over(timeline, messages):
+    assert announce(timeline) == messages
+
+
+@pytest.mark.parametrize("gap_minutes", [1, 5, 6, 11, 21, 41, 81, 161, 321])
+def test_no_rhythm_of_flapping_sends_many_messages_in_a_day(gap_minutes):
+    assert 0 < len(announce((("x" + "." * gap_minutes) * 1440)[:1440], step_s=60)) <= 16
+
+
+@pytest.mark.parametrize("code", WarningCode)
+def test_every_warning_can_be_announced(code):
+    assert f"[{code}]" in describe(Problem("gateway", code), has_ended=False)
