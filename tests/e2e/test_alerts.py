@@ -4,6 +4,7 @@ import json
 import os
 import re
 import signal
+from pathlib import Path
 
 import pytest
 
@@ -114,3 +115,13 @@ def test_a_url_in_cluster_yaml_is_refused_without_being_repeated(tmp_path, key):
     with (tmp_path / "cluster.yaml").open("a") as file:
         file.write(f"alerts:\n  {key}: ntfy://{SECRET}\n")
     assert SECRET not in cluster.run("up", "--dry-run", expect=1).stderr
+
+
+def test_an_export_says_that_it_sends_no_alerts_and_contains_no_url(tmp_path):
+    call(tmp_path, *INIT).check_returncode()
+    (tmp_path / "alerts.secret").write_text(f"send_to: ntfy://{SECRET}\n")
+    exported = call(tmp_path, "export", "compose")
+    assert (exported.returncode, "`alerts`" in exported.stderr) == (0, True), exported.stderr
+    files = filter(Path.is_file, (tmp_path / "compose").rglob("*"))
+    assert not [path for path in files if SECRET.encode() in path.read_bytes()]
+    assert call(tmp_path, "alerts", "test").returncode == 1

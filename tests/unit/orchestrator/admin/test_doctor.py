@@ -43,7 +43,9 @@ def folder(tmp_path):
     address = f"{{address: localhost:{reserve_port()}}}"
     (tmp_path / "cluster.yaml").write_text(
         f"gateway: {{address: localhost:{reserve_port()}}}\nbanks: {{HDFC: {address}}}\nbackups: {{}}\n"
+        "alerts: {}\n"
     )
+    (tmp_path / "alerts.secret").write_text("send_to: json://localhost\n")
     write_user(tmp_path, HASH)
     folder = ClusterFolder(tmp_path)
     folder.state.mkdir(mode=0o700)
@@ -88,6 +90,14 @@ def test_a_public_cluster_is_told_of_the_settings_about_which_it_has_made_no_cho
     assert [result.check for result in problems(folder)].count("settings") == lacking
 
 
+def test_a_real_cluster_without_alerts_is_told_so_but_a_demo_is_not(folder):
+    folder.config.write_text(settings := folder.config.read_text().replace("alerts: {}\n", ""))
+    assert "alerts" in [result.check for result in problems(folder)]
+    for line in ("demo: true", "profile: test"):
+        folder.config.write_text(settings + line)
+        assert "alerts" not in [result.check for result in problems(folder)]
+
+
 def test_leftovers_are_listed_with_their_sizes_and_a_command_that_deletes_them(folder):
     names = "HDFC.db.before-recovery-1", "api.db.migrated", "before-restore-1/HDFC.db", "replaced/users.json.1"
     for path in *map(folder.state.joinpath, names), folder.root / "commit-log/gateway/set-aside-1/1.log":
@@ -103,7 +113,7 @@ def test_leftovers_are_listed_with_their_sizes_and_a_command_that_deletes_them(f
 def test_a_cluster_before_its_first_up_passes(tmp_path, folder):
     new = tmp_path / "new"
     new.mkdir()
-    for name in ("cluster.yaml", "users.json"):
+    for name in ("cluster.yaml", "users.json", "alerts.secret"):
         (new / name).write_bytes((folder.root / name).read_bytes())
     assert problems(ClusterFolder(new)) == []
 
