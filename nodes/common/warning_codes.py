@@ -58,6 +58,10 @@ class WarningCode(StrEnum):
     BACKUP_FAILED = auto()
     BACKUP_MISSING = auto()
     BACKUP_OVERDUE = auto()
+    SHIPMENT_FAILED = auto()
+    SHIPMENT_MISSING = auto()
+    SHIPMENT_OVERDUE = auto()
+    SAVED_KEYS_OUTDATED = auto()
 
     @classmethod
     def _missing_(cls, _: object) -> Self:

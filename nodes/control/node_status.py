@@ -216,6 +216,8 @@ class NodeStatus(Health):
     """The injected faults that affect the process, as `FaultLeases.describe` returns them."""
     backup_age_s: float | None = None
     """For the gateway's first process, the age of the newest backup in the directory of the scheduled backups."""
+    shipment_age_s: float | None = None
+    """For the gateway's first process, how long ago the off-site copy of the commit log was last complete."""
 
     @property
     def is_paused(self) -> bool:

@@ -204,6 +204,11 @@ def describe_backup(nodes: Nodes) -> str:
     return next((format_age(node.backup_age_s) for node in nodes if node.backup_age_s is not None), "")
 
 
+def describe_shipment(nodes: Nodes) -> str:
+    """Return how old the last off-site shipment is, such as ``1 min``, or an empty string if there is none."""
+    return next((format_age(node.shipment_age_s) for node in nodes if node.shipment_age_s is not None), "")
+
+
 def format_age(age_s: float) -> str:
     """Return an age in whole minutes, hours or days."""
     minutes = max(0, int(age_s // 60))

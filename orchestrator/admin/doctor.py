@@ -188,6 +188,11 @@ def _check_backups(config: ClusterConfig) -> Iterator[CheckResult]:
     if needs_backups and not config.backups:
         advice = "add `backups: {directory: /mnt/backups}` to cluster.yaml, and restart the cluster"
         yield CheckResult("backups", "warn", "the supervisor neither takes nor watches any backups", advice)
+    if config.offsite and not shutil.which("restic"):
+        yield CheckResult("off site", "warn", "restic is not installed", "install it: `apt install restic`")
+    elif needs_backups and not config.offsite:
+        advice = "set `backups.offsite` in cluster.yaml, as docs/how-to/off-site-backups.md describes"
+        yield CheckResult("off site", "warn", "no backup or commit log is shipped to another site", advice)
 
 
 def _check_omissions(config: ClusterConfig) -> Iterator[CheckResult]:

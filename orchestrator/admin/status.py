@@ -21,6 +21,7 @@ from nodes.presentation.status import (
     count_in_doubt,
     describe_backup,
     describe_own_ledger,
+    describe_shipment,
     find_broken_links,
     find_unavailable,
     find_warnings,
@@ -46,6 +47,12 @@ IN_DOUBT_TOO_LONG = 4
 NEEDS_ATTENTION = 16
 
 _BACKUP_WARNINGS = WarningCode.BACKUP_FAILED, WarningCode.BACKUP_MISSING, WarningCode.BACKUP_OVERDUE
+_SHIPMENT_WARNINGS = (
+    WarningCode.SHIPMENT_FAILED,
+    WarningCode.SHIPMENT_MISSING,
+    WarningCode.SHIPMENT_OVERDUE,
+    WarningCode.SAVED_KEYS_OUTDATED,
+)
 _RENEWAL_DAYS = 30
 
 _WIDE_COLUMNS = ("address", "version")
@@ -122,6 +129,7 @@ def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
             WarningCode.ALERTS_FAILING,
             WarningCode.HEARTBEAT_FAILING,
             *_BACKUP_WARNINGS,
+            *_SHIPMENT_WARNINGS,
         )
 
     def has_just_connected(node: NodeStatus) -> bool:
@@ -281,6 +289,7 @@ def summarize(nodes: Nodes) -> str:
         f"{in_doubt} in doubt"
         + (f" (oldest {max(map(oldest_in_doubt_s, leaders(nodes))):.0f} s)" if in_doubt else ""),
         f"backup {age} old" if (age := describe_backup(nodes)) else "",
+        f"shipment {age} old" if (age := describe_shipment(nodes)) else "",
         f"faults: {faults} active" if faults else "",
     )
     return " | ".join(filter(None, parts))

@@ -34,6 +34,7 @@ from nodes.storage.commit_log import LogDamaged
 from orchestrator.admin.client import connect_bank
 from orchestrator.admin.disks import add_backup_directory, list_backup_directories
 from orchestrator.backup.configuration import Filled, fill_directory
+from orchestrator.backup.download import download, download_apart, needs_download
 from orchestrator.backup.keys import Keys, find_keys, find_lost_revocations
 from orchestrator.backup.moving import find_former_files, retire_file
 from orchestrator.backup.outbox import forget_dropped, recover_outbox
@@ -43,6 +44,7 @@ from orchestrator.config.users import read_users
 from orchestrator.output.errors import sigterm_as_ctrl_c
 from orchestrator.supervisor import postgres
 from orchestrator.supervisor.preflight import refuse_foreign_commit_logs
+from orchestrator.supervisor.shipments import note_recovery
 
 
 @contextmanager
@@ -90,6 +92,8 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
                 add_backup_directory(folder, Path(result.backup).parent)
             if result.recovered:  # The supervisor then takes a backup of the new history when it starts.
                 folder.job_record(EventCode.BACKUP).unlink(missing_ok=True)
+            if result.recovered and config.offsite:
+                note_recovery(folder)
             result.notes = filled.notes
             folder.restoring.unlink(missing_ok=True)
     return result
@@ -124,6 +128,13 @@ def _prepare(
 ) -> tuple[Filled, RecoveryOrder]:
     """Find the keys, backups and logs. Write any missing configuration to ``folder``, or else to ``into``."""
     keys = find_keys(folder, options.keys)
+    is_downloaded = needs_download(folder, keys, options)
+    if is_downloaded and into:
+        site = ClusterFolder(into.root / "download", folder.config_name)
+        download_apart(folder, keys, options, site)
+        folder, options = site, replace(options, backup=site.backups)
+    elif is_downloaded:
+        download(folder, keys, options)
     written = list_backup_directories(folder)
     backups, errors = options.find_backups(
         [folder.backups, *written], keys.backup, folder.read_cluster_id(), is_required=not folder.config.exists()
@@ -137,6 +148,8 @@ def _prepare(
         for note in filled.notes:  # If the command stops below, its repetition does not produce them again.
             options.announce(note)
     config = filled.config
+    if is_downloaded and not config.offsite:
+        options.announce(f"The backup's {folder.config_name} lacks `backups.offsite`: add it before `cluster up`.")
     scale_deadlines(config.gateway.payment_timeout)  # On a new machine, cluster.yaml has only just arrived.
     set_zone(ZoneInfo(config.time_zone))
     own_ledgers = {name: True for name, bank in config.banks.items() if bank.ledger}

@@ -95,8 +95,9 @@ def recover(ctx: click.Context, /, *, bank: str | None, is_rehearsal: bool, file
 
     Without BANK, the cluster must be stopped, but banks on other hosts should keep running. The command rebuilds
     every missing, stale or damaged database from a backup, the commit log and the surviving ledgers. It audits the
-    result, shows its plan, and asks before it replaces anything. On a new machine, run it with `--backup` and
-    `--keys` in a directory that contains only the commit log.
+    result, shows its plan, and asks before it replaces anything. On a new machine, run it with `--keys` in an
+    empty directory, and it downloads the off-site copy. Without such a copy, also pass `--backup`, and put the
+    commit log into that directory.
 
     With `--to`, the command goes back to any moment since the oldest backup. That is a last resort, because it
     discards honest payments too. Nothing that was granted later survives, and everything that was withdrawn later
@@ -113,6 +114,7 @@ def recover(ctx: click.Context, /, *, bank: str | None, is_rehearsal: bool, file
     \b
     Examples:
       cluster recover --reason "disk lost"
+      cluster recover --keys cluster.keys
       cluster recover --backup /mnt/backups --keys cluster.keys
       cluster recover --to "2026-12-01 09:30"
       cluster recover HDFC

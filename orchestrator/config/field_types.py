@@ -143,6 +143,17 @@ def validate_secret_path(value: object) -> object:
     return validate_path(value)
 
 
+def parse_repository(value: object) -> object:
+    """Accept the address of a restic repository that contains no password, or ``env:NAME``."""
+    if not (isinstance(value, str) and value and value.isprintable()):
+        raise ValueError("must be a restic repository, such as sftp:vault.example.com:payments")
+    if re.search(r"://[^/@]*:[^/]*@", value):
+        raise ValueError("must not contain a password: write env:NAME, and put the address into that variable")
+    if value.startswith("env:") and not re.fullmatch(r"env:[A-Za-z_]\w*", value):
+        raise ValueError("must name an environment variable after `env:`, as in env:OFFSITE_REPOSITORY")
+    return value
+
+
 def _parse_address(text: str) -> str:
     if not is_address(text):
         raise ValueError(

@@ -14,6 +14,7 @@ from orchestrator.config.schema import AlertsConfig, ApiConfig, BackupsConfig, C
 _FIRST_BANK_PORT = 60051
 _STAFF_ADDRESS = "localhost:5081"
 _ALERT_URLS = str(AlertsConfig.model_fields["urls_file"].default)
+_OFFSITE_HINT = "  # offsite: sftp:vault.example.com:payments  # See docs/how-to/off-site-backups.md.\n"
 _HEADER = """\
 # `cluster up` reads this file. docs/reference/cluster-yaml.md describes every key.
 # The console's first replica is for customers. The second is for staff: publish it only at `staff_public_url`.
@@ -40,6 +41,7 @@ class Installation:
     staff_public_url: str | None
     commit_log: str | None
     backup_directory: str | None
+    offsite: str | None = None
     help_url: str | None
     imprint_url: str | None
     privacy_url: str | None
@@ -50,6 +52,8 @@ class Installation:
         Raises `CommandError` and writes nothing if a choice is invalid, or if any of the files exists.
         """
         text = _HEADER + yaml.safe_dump(self._settings(), sort_keys=False, allow_unicode=True)
+        if self.offsite is None:
+            text = text.replace("\nbackups:\n", f"\nbackups:\n{_OFFSITE_HINT}", 1)
         problems = [f"--bank: {bank!r} is given twice" for bank in self.banks if self.banks.count(bank) > 1]
         try:
             parse_config(text, root.absolute() / CONFIG_NAME)
@@ -68,8 +72,9 @@ class Installation:
             "second_approver": True,
             "require_staff_passkeys": True,
             "backups": {
-                **BackupsConfig().model_dump(mode="json"),
+                **BackupsConfig().model_dump(mode="json", exclude_none=True),
                 **({"directory": self.backup_directory} if self.backup_directory else {}),
+                **self._given("offsite"),
             },
             "alerts": {"urls_file": _ALERT_URLS},
             "gateway": {"address": GatewayConfig().address, **self._given("commit_log")},

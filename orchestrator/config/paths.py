@@ -252,6 +252,11 @@ class ClusterFolder:
         """The file with a hash of the keys that `cluster keys save` last saved."""
         return self.certs / "ca" / "saved.sha256"
 
+    @property
+    def offsite_keys(self) -> Path:
+        """The directory with the address, the password and the credentials of the off-site repository."""
+        return self.certs / "offsite"
+
     def fingerprint(self, hmac_key: Path) -> Path:
         """Return the path of the file with the fingerprint of one of the `hmac_keys`."""
         return self.certs / "ca" / f"{hmac_key.stem}.fingerprint"
@@ -369,6 +374,21 @@ class ClusterFolder:
     def alert_state(self) -> Path:
         """The file in which the supervisor records the current alerts and the messages that it has yet to send."""
         return self.state / "alerts.json"
+
+    @property
+    def shipments(self) -> Path:
+        """The file in which `cluster ship` records what the off-site repository contains."""
+        return self.state / "shipments.json"
+
+    @property
+    def shipment_lock(self) -> Path:
+        """The lock that `cluster ship` holds."""
+        return self.state / "shipment.lock"
+
+    @property
+    def shipment_cache(self) -> Path:
+        """The directory for restic's cache."""
+        return self.state / "restic-cache"
 
     def job_record(self, name: str) -> Path:
         """Return the file in which the supervisor records the last runs of a scheduled job."""

@@ -56,6 +56,7 @@ from orchestrator.config.field_types import (
     parse_network,
     parse_public_url,
     parse_rate_limit,
+    parse_repository,
     parse_retention,
     parse_start_limit,
     parse_time_of_day,
@@ -685,6 +686,11 @@ class BackupsConfig(Section):
     keep: Annotated[int, BeforeValidator(parse_count)] = 14
     """How many backups are kept. After a successful backup, the older ones are deleted, together with the part of
     the commit log that only they needed. Write a whole number from 1 to 999999999. The default is `14`.
+    """
+    offsite: Annotated[str | None, BeforeValidator(parse_repository)] = None
+    """The restic repository to which the backups and, every minute, the commit log are shipped, such as
+    `sftp:vault.example.com:payments`. If the address contains a secret, write `env:NAME`, and set that variable
+    in `certs/offsite/environment` or in the supervisor's environment. By default, nothing is shipped.
     """
 
 

@@ -212,6 +212,12 @@ class ClusterConfig(ClusterSettings):
         """The directory of the supervisor's backups, or None if it takes none."""
         return self.folder.root / self.backups.directory if self.backups and not self.deployment else None
 
+    @property
+    def offsite(self) -> str:
+        """The value of ``backups.offsite``, or an empty string. A sandbox never uses a real repository."""
+        setting = self.backups.offsite if self.backups else None
+        return setting if setting and not (self.folder.root / SANDBOX_MARKER).exists() else ""
+
     def commit_log(self, member: str, folder: ClusterFolder | None = None) -> Path:
         """Return the directory of the commit log of one gateway process.
 

@@ -27,6 +27,15 @@ def reject_databases(config: ClusterConfig, problems: dict[str, str]) -> None:
                 raise CommandError(f"the database of {name} {problem} into {config.folder.config}")
 
 
+def reject_offsite(config: ClusterConfig) -> None:
+    """Refuse an off-site repository in containers, where no job could read both the backups and the commit log."""
+    if config.offsite:
+        raise CommandError(
+            f"containers cannot ship to `backups.offsite`: remove that setting from {config.folder.config}, and"
+            " copy the volumes of the backups and the commit log with your platform's tools"
+        )
+
+
 def reject_ledgers(config: ClusterConfig, *, in_containers: bool) -> None:
     """Refuse a bank whose own ledger would not work in the deployment."""
     for name, bank in config.banks.items():

@@ -17,6 +17,7 @@ from orchestrator.deploy.checks import (
     NOT_LOOPBACK,
     reject_databases,
     reject_ledgers,
+    reject_offsite,
     select_for_firewall,
 )
 from orchestrator.deploy.containers import (
@@ -52,6 +53,7 @@ def export_compose(config: ClusterConfig, target: Path, image: str) -> list[str]
     """
     reject_databases(config, NOT_LOOPBACK)
     reject_ledgers(config, in_containers=True)
+    reject_offsite(config)
     _reject_taken_names(config)
     project = config.name.replace(".", "-")
     # Containers call a bank over its own network, so only operators need its published port.

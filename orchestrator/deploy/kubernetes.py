@@ -8,7 +8,13 @@ import yaml
 
 from nodes.core.process_names import CONSOLE, GATEWAY
 from orchestrator.config.topology import ClusterConfig, Member
-from orchestrator.deploy.checks import NOT_LOOPBACK, NOT_SUPERVISED, reject_databases, reject_ledgers
+from orchestrator.deploy.checks import (
+    NOT_LOOPBACK,
+    NOT_SUPERVISED,
+    reject_databases,
+    reject_ledgers,
+    reject_offsite,
+)
 from orchestrator.deploy.containers import (
     CONTAINER,
     GRPC_PORT,
@@ -47,6 +53,7 @@ def export_kubernetes(config: ClusterConfig, target: Path, image: str, namespace
     """Write the manifests of the nodes, of the operator's pod, and of the jobs that back up, renew and recover."""
     reject_databases(config, NOT_SUPERVISED | NOT_LOOPBACK)
     reject_ledgers(config, in_containers=True)
+    reject_offsite(config)
     hosts, addresses = {}, {}
     services: dict[str, list[str]] = {}
     for name, replicas in _group(config, config.members + config.web_members).items():

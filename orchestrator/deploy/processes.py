@@ -39,7 +39,7 @@ from orchestrator.supervisor.up import refresh
 Files = dict[str, bytes]
 """The content of each exported file, by its relative path."""
 BACKUPS_PATH = PurePosixPath("/var/lib/interbank-backups")
-_COMMIT_LOG_PATH = PurePosixPath("/var/lib/interbank-commit-log")
+COMMIT_LOG_PATH = PurePosixPath("/var/lib/interbank-commit-log")
 
 _WEB_PROBE = """import ssl, sys, urllib.request as r
 _, url, ca, renewed, *given = sys.argv
@@ -127,7 +127,7 @@ def list_omissions(config: ClusterConfig) -> Iterator[str]:
         yield "`alerts` is not applied, because an export has no supervisor: load the Prometheus alert rules"
     if config.gateway.commit_log != Path(COMMIT_LOG):
         yield (
-            f"a deployed gateway writes its commit log to {_COMMIT_LOG_PATH}, regardless of"
+            f"a deployed gateway writes its commit log to {COMMIT_LOG_PATH}, regardless of"
             " `gateway.commit_log`: mount a separate disk there"
         )
     for name, bank in config.banks.items():
@@ -207,7 +207,7 @@ def describe_process(config: ClusterConfig, member: Member, subfolder: str = "")
         return moved.get(argument, str(data_path / name) if is_output else argument)
 
     moved |= {str(path): str(files_path / path.name) for path in absent}
-    commit_log = _COMMIT_LOG_PATH / subfolder if node == GATEWAY else None
+    commit_log = COMMIT_LOG_PATH / subfolder if node == GATEWAY else None
     moved[str(config.commit_log(member.name))] = str(commit_log)
     moved[str(folder.logs / f"{member.name}.log")] = str(STDOUT)
     _, *arguments = node_command(config, folder, replace(member, is_local=False))

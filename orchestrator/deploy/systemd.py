@@ -32,11 +32,11 @@ from orchestrator.deploy.processes import (
 )
 from orchestrator.deploy.recovery import recovery_arguments
 from orchestrator.pki.hmac_keys import require_hmac_key
-from orchestrator.supervisor.planner import renewal_command
+from orchestrator.supervisor.planner import renewal_command, shipment_command
 from orchestrator.supervisor.process import module_command
 
 _USER_NAME_MAX = 31
-_RESERVED_NAMES = ("backup", "first-start", "install", "renewal")
+_RESERVED_NAMES = ("backup", "first-start", "install", "renewal", "ship")
 
 
 def export_systemd(config: ClusterConfig, target: Path, python: str) -> None:
@@ -139,6 +139,17 @@ def _operator_units(config: ClusterConfig) -> Files:
             BACKUPS_PATH=BACKUPS_PATH,
         )
     files["interbank-backup.timer"] = render("backup.timer", config=config)
+    if config.offsite:
+        files["interbank-ship.service"] = render(
+            "command.service",
+            config=config,
+            purpose="Ship the backups and the commit log of",
+            command=command_line(*shipment_command(config.folder)),
+            user=os.getuid(),
+            BACKUPS_PATH=BACKUPS_PATH,
+            reads_commit_log=True,
+        )
+        files["interbank-ship.timer"] = render("ship.timer", config=config)
     files["install"] = render("install-timers", config=config)
     return files
 

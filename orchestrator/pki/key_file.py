@@ -26,6 +26,14 @@ from orchestrator.config.paths import README, ClusterFolder
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.pki.authority import load_authority, require_usable_authority
 from orchestrator.pki.hmac_keys import require_hmac_key
+from orchestrator.pki.offsite_keys import (
+    ENVIRONMENT,
+    PASSWORD,
+    REPOSITORY,
+    SSH_KEY,
+    ensure_offsite_keys,
+    read_address,
+)
 
 Files = dict[Path, bytes]
 """The contents of files, by their paths relative to a cluster's directory."""
@@ -44,11 +52,15 @@ def save_keys(config: ClusterConfig, target: Path) -> list[Path]:
     require_usable_authority(config)
     for path in folder.hmac_keys:
         require_hmac_key(folder, path)
+    if config.offsite:
+        ensure_offsite_keys(config)
     files = {
         name: path.read_bytes()
         for path in (*folder.certs.rglob("*"), *list_credential_files(config))
         if path.is_file() and (name := folder.relative(path)) and is_saved(name)
     }
+    if not config.offsite:  # A recovery must not download from a repository that is no longer kept up to date.
+        files.pop(RELATIVE.offsite_keys / REPOSITORY, None)
     files[RELATIVE.saved_keys_digest] = _digest(config)
     _require_safe_target(config, target, files)
     buffer = BytesIO()
@@ -61,6 +73,9 @@ def save_keys(config: ClusterConfig, target: Path) -> list[Path]:
     if os.access(folder.saved_keys_digest.parent, os.W_OK):
         atomic_write(folder.saved_keys_digest, files[RELATIVE.saved_keys_digest])
     omitted = [path for path in list_credential_files(config) if folder.relative(path) not in files]
+    ssh_key = folder.offsite_keys / SSH_KEY
+    if config.offsite and read_address(folder.offsite_keys).startswith("sftp:") and not ssh_key.exists():
+        omitted.append(Path("~/.ssh"))
     return omitted if load_authority(folder) else [folder.ca_key, *omitted]
 
 
@@ -127,7 +142,10 @@ def _digest(config: ClusterConfig) -> bytes:
     # The secret key keeps the hash from confirming guesses at a password.
     keys = folder.ca_certificate, folder.commit_log_key, folder.fingerprint(folder.backup_key)
     paths = *keys, *filter(folder.relative, list_credential_files(config))
+    if config.offsite:
+        paths += tuple(folder.offsite_keys / name for name in (REPOSITORY, PASSWORD, ENVIRONMENT, SSH_KEY))
     digests = b"".join(sha256(path.read_bytes()).digest() for path in paths if path.is_file())
+    digests += config.offsite.encode()
     return f"{sha256(digests).hexdigest()}\n".encode()
 
 

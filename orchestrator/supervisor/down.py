@@ -29,7 +29,7 @@ _RESPONSE_TIMEOUT_S = 3.0
 
 # The names that a cluster creates in each of its directories.
 _PROCESS = r"(gateway|api|console|shell|supervisor|postgres|proxy|sandbox|health-checker|outbox|[A-Z0-9]+)(-\w+)*"
-_CERTS = "ca|gateway|bank|api|proxy|client|compose"
+_CERTS = "ca|gateway|bank|api|proxy|client|compose|offsite"
 _DROPPED = r"dropped-[-\dT]+Z\.csv"
 _LOGS = (
     rf"({_PROCESS}(\.audit)?\.log|audit\.log|transactions\.json|.+\.stderr)(\.(set-aside-)?\d+)?(\.zst)?"
@@ -40,6 +40,7 @@ _DATABASE = r"\.db(\.(before-recovery-\d+|recovering|migrated|damaged|lock|.+\.d
 _STATE = (
     rf"{_PROCESS}({_DATABASE}|\.certs|\.url|\.from-backup|\.maintenance\.lock|-ledger)|postgres|failpoints"
     r"|(up|supervisor|backup)\.lock|control\.sock|(links|deployment|backup-place|.+\.job)\.json|passkey-hosts"
+    r"|shipment\.lock|shipments\.json|restic-cache|download\.part"
     rf"|{_DROPPED}|shell_history|unfinished|shop\.sqlite(-\w+)?"
     r"|restoring|restored|replaced|before-restore-\d+|configuration\.part|cluster-backup-\w+\.part"
 )

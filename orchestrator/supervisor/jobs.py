@@ -98,7 +98,7 @@ class JobRunner:
         while True:
             if self._job.is_due(self.record.done_s, time.time()) and not await self._run_once():
                 await asyncio.sleep(delay_s)
-                delay_s = min(2 * delay_s, _RETRY_DELAY_MAX_S)
+                delay_s = min(2 * delay_s, _RETRY_DELAY_MAX_S, self._job.interval_s or _RETRY_DELAY_MAX_S)
             else:
                 delay_s = _RETRY_DELAY_S
                 await asyncio.sleep(until_tick_s(_CLOCK_CHECK_INTERVAL_S))

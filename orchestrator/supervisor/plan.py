@@ -37,6 +37,8 @@ class Plan:
     """The cluster-wide settings at the start, from which later commands detect configuration drift."""
     backup_directory: str = ""
     """The directory into which the job ``backup`` writes. Empty if there is no such job."""
+    offsite: str = ""
+    """The setting ``backups.offsite``. Empty if there is no job ``shipment``."""
 
     @property
     def folder(self) -> ClusterFolder:

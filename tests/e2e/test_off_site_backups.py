@@ -1,149 +1,248 @@
-"""docs/how-to/off-site-backups.md works as written, with the machine's absolute paths moved into a directory."""
+"""A cluster ships to a real restic repository, from which the saved keys alone bring it back."""
 
+import json
 import os
-import re
-import shlex
 import shutil
 import subprocess
+from dataclasses import replace
 from datetime import UTC, datetime
 
+import psutil
 import pytest
 
 from interbank import Client, NotFound, Unauthenticated
+from nodes.common.errors import CommandError
+from nodes.common.lock import LockHeld, file_lock
+from orchestrator.backup import restic, ship
+from orchestrator.config.cluster_yaml import load_config
+from orchestrator.supervisor.shipments import read_shipments, write_shipments
 from tests.support.load import Load
-from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster, environment, forked_command
+from tests.support.running_cluster import RunningCluster, call, with_setting
+from tests.support.timing import wait_until
 from tests.support.tools import require_programs
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
-
-GUIDE = ROOT / "docs/how-to/off-site-backups.md"
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 
-class Machine:
-    """A new machine in ``site/machine``. Only the repository and the recovery kit are outside it."""
+class Site(RunningCluster):
+    """A cluster whose backups, commit log, repository and key file are all in other directories of ``root``."""
 
-    def __init__(self, site):
-        self.root = site / "machine"
-        shutil.rmtree(self.root, ignore_errors=True)
-        for folder in ("etc/offsite", "var/lib/offsite", "srv/payments", "../kit"):
-            (self.root / folder).mkdir(parents=True, exist_ok=True)
-        text = re.sub(r"(?<=[\s=])/(?=etc/|srv/|var/lib/|usr/local/)", f"{self.root}/", GUIDE.read_text())
-        self._guide = re.sub(r"sftp:\S+", f"{site}/repository", text).replace("/media/kit", f"{site}/kit")
-        self.save("usr/local/bin/cluster", f'#!/bin/sh\nexec {shlex.join(forked_command())} "$@"\n')
+    def __init__(self, root):
+        require_programs("restic")
+        super().__init__(root / "cluster", has_sbi=False)
+        self.root, self.repository, self.keys = root, root / "repository", str(root / "keys")
+        path = self.folder / "cluster.yaml"
+        text = with_setting(path.read_text(), "gateway", f"commit_log: {root}/disk/log")
+        path.write_text(f"{text}\nbackups: {{directory: {root}/disk/backups, offsite: {self.repository}}}\n")
+        self.config = load_config(path)
 
-    def save(self, name, text):
-        (path := self.root / name).parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(text)
-        path.chmod(0o755 if text.startswith("#!") else 0o644)
+    def start(self):
+        self.run("up")
+        wait_until((self.folder / "state/backup.job.json").exists, "the first backup has been taken")
 
-    def read(self, heading):
-        """Save the files that a section shows, and return its blocks of commands."""
-        section, commands = self._guide.split(f"\n## {heading}\n")[1].split("\n## ")[0], []
-        for block in re.findall(r"^```\w+\n(.*?)^```", section, re.DOTALL | re.MULTILINE):
-            if file := re.match(rf"(?:#!.*\n)?# {re.escape(str(self.root))}/(\S+)\n", block):
-                self.save(file[1], block)
-            else:
-                commands.append(block)
-        return commands
+    def lose_machine(self):
+        self.run("down")
+        shutil.rmtree(self.root / "disk")
+        shutil.rmtree(self.folder)
+        self.folder.mkdir()
 
-    def follow(self, heading):
-        [commands] = self.read(heading)
-        return self.run(commands)
+    def pay(self):
+        with self.client("alice") as alice:
+            return alice.pay("alice@ICICI", "bob@HDFC", "1", "INR").transaction_id
 
-    def run(self, commands, *, fails=False):
-        path = f"{self.root}/usr/local/bin:{os.environ['PATH']}"
-        env = environment(PATH=path, RESTIC_CACHE_DIR=f"{self.root}/cache")
-        done = subprocess.run(
-            ["sh", "-ec", commands],
-            cwd=self.root,
-            env=env,
-            capture_output=True,
-            text=True,
-            timeout=DEADLINE_S,
-            check=False,
-        )
-        assert bool(done.returncode) == fails, f"{commands}\n{done.stdout}{done.stderr}"
-        return done.stdout + done.stderr
+    def committed(self):
+        with self.client("alice") as alice:
+            return {payment.transaction_id for payment in alice.history() if payment.outcome == "committed"}
+
+    def ship(self, *, init=False):
+        """Ship in this process, so that a test can change the limits."""
+        config = self.config
+        return ship.ship(config, config.backup_directory, config.commit_log_root, init=init, take_over=False)
+
+    def open_repository(self):
+        return restic.Restic(self.config.folder.offsite_keys, self.root / "cache")
+
+    def snapshots(self, tag):
+        return [snapshot for snapshot in self.open_repository().list_snapshots() if tag in snapshot.tags]
 
 
-def test_the_repository_and_the_saved_keys_bring_back_every_payment_up_to_the_last_shipment(tmp_path):
-    require_programs("restic", "flock")
-    machine, paid = Machine(tmp_path), []
+@pytest.fixture
+def site(tmp_path):
+    with Site(tmp_path) as site:
+        site.start()
+        yield site
+
+
+@pytest.fixture
+def stopped(site):
+    """A cluster that has a backup and a commit log, and whose supervisor ships nothing."""
+    site.run("down")
+    return site
+
+
+@pytest.mark.ci
+def test_the_saved_keys_bring_back_every_payment_up_to_the_last_shipment(site, tmp_path):
+    paid = []
 
     def pay(load):
-        paid.append(alice.pay("alice@ICICI", "bob@HDFC", "0.01", "INR"))
+        paid.append(alice.pay("alice@ICICI", "bob@HDFC", "0.01", "INR").transaction_id)
         load.has_paid()
 
     def use_key():
-        address = f"localhost:{cluster.gateway_port}"
-        with Client(address, tmp_path / "client-certs", "shell", api_key=key.secret) as client:
+        with Client(f"localhost:{site.gateway_port}", tmp_path / "certs", "shell", api_key=key.secret) as client:
             client.balances()
 
-    with RunningCluster(machine.root / "srv/payments", has_sbi=False) as cluster:
-        cluster.run("up")
-        shutil.copytree(cluster.folder / "certs", tmp_path / "client-certs")
-        machine.follow("Create the repository")
-        machine.follow("Ship the backups and the commit log")
-        with cluster.client("alice") as alice:
-            key = alice.create_api_key("till", "read", password="alice123")
-            use_key()
-            alice.revoke_api_key(key.key.id)
-            began_at = datetime.now(UTC).replace(microsecond=0)
-            with Load(pay, begins_with=20) as load:
-                shipped = paid.copy()
-                machine.run("offsite log")
-            assert not load.failures
-            ended_at = datetime.now(UTC)
-            late = alice.pay("alice@ICICI", "bob@HDFC", "1", "INR")
-        cluster.run("down")
+    wait_until(lambda: ("gateway", "saved_keys_outdated") in site.warnings(), "it has shipped", timeout_s=240)
+    site.run("keys", "save", site.keys)
+    wait_until(lambda: not site.warnings(), "the warning ends")
+    status = site.report("status")
+    assert status["nodes"][0]["shipment_age_s"] is not None
+    assert "shipment" in status["summary"]
 
-        machine = Machine(tmp_path)
-        machine.follow("Download the files to another machine")
-        downloaded = {path: path.read_bytes() for path in cluster.folder.rglob("*") if path.is_file()}
-        assert not [path for path, content in downloaded.items() if b"PRIVATE KEY" in content]
-        machine.follow("Rehearse from the repository")
-        assert {path: path.read_bytes() for path in cluster.folder.rglob("*") if path.is_file()} == downloaded
-        [commands] = machine.read("Recover on a new machine")
-        # The option takes the place of the answer on a terminal.
-        output = machine.run(commands.replace("cluster recover", "cluster recover --accept-loss"))
-        times = [datetime.fromisoformat(f"{time}Z") for time in re.findall(r"[\d-]{10}[ T]\d\d:\d\d:\d\d", output)]
-        assert any(began_at <= time <= ended_at for time in times), output
-        assert "all records agree" in output
+    shutil.copytree(site.folder / "certs", tmp_path / "certs")
+    with site.client("alice") as alice:
+        key = alice.create_api_key("till", "read", password="alice123")
+        use_key()
+        alice.revoke_api_key(key.key.id)
+        with Load(pay, begins_with=20) as load:
+            shipped = set(paid)
+            site.run("ship")
+        assert not load.failures
+    site.lose_machine()
 
-        with pytest.raises(Unauthenticated):
-            use_key()
-        with Client(f"localhost:{cluster.gateway_port}", tmp_path / "client-certs", "shell") as alice:
-            alice.login("alice", "alice123")
-            committed = {payment.transaction_id for payment in alice.history() if payment.outcome == "committed"}
-            assert {payment.transaction_id for payment in shipped} <= committed
-            with pytest.raises(NotFound):
-                alice.payment(late.transaction_id)
+    recover = "recover", "--keys", site.keys, "--accept-loss"
+    assert site.report(*recover, "--rehearse")["decisions"] >= len(shipped)
+    assert not [*site.folder.iterdir(), *tmp_path.glob("disk")]
+    site.run(*recover)
+    assert not [*site.folder.glob("backups/**/*.key")]
+    site.start()
+    assert shipped <= site.committed()
+    with pytest.raises(Unauthenticated):
+        use_key()
+    site.run("audit")
+    assert site.report("ship")["are_keys_saved"]
 
 
-@pytest.mark.parametrize(
-    ("has_log", "restic", "calls", "fails"),
-    [
-        pytest.param(True, "true", 1, False, id="shipped"),
-        pytest.param(True, "false", 1, True, id="unreachable repository"),
-        pytest.param(False, "true", 0, True, id="disk not mounted"),
-        pytest.param(True, "! mv gateway/1.log gateway/1.log.5", 2, False, id="segment closed meanwhile"),
-    ],
-)
-def test_only_a_complete_shipment_is_recorded_as_a_success(tmp_path, has_log, restic, calls, fails):
-    require_programs("flock")
-    machine = Machine(tmp_path)
-    machine.read("Create the repository")
-    machine.read("Ship the backups and the commit log")
-    machine.save("srv/payments/commit-log/gateway/" + ("1.log" if has_log else "head"), "")
-    machine.save("usr/local/bin/restic", f"#!/bin/sh\necho restic was called\n{restic}\n")
-    assert machine.run("offsite log", fails=fails).count("restic was called") == calls
-    assert (machine.root / "var/lib/offsite/log.prom").exists() != fails
+def test_a_history_that_went_back_in_time_wins_and_displaces_no_snapshot_of_the_old_one(site):
+    site.run("keys", "save", site.keys)
+    kept = site.pay()
+    moment = datetime.now(UTC).isoformat()
+    discarded = site.pay()
+    site.run("ship")
+    site.lose_machine()
+    site.run("recover", "--keys", site.keys, "--to", moment, "--accept-loss")
+    before = {site.snapshots(tag)[-1] for tag in ("log", "backup")}
+    site.start()
+    later = site.pay()
+    site.run("down")
+    write_shipments(site.config.folder, replace(read_shipments(site.config.folder), pruned_s=1.0))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ship, "_POLICY", ["--keep-daily=1"])
+        site.ship()
+    assert before < set(site.open_repository().list_snapshots())
+
+    site.lose_machine()
+    site.run("recover", "--keys", site.keys, "--accept-loss")
+    site.run("up")
+    assert {kept, later} <= site.committed()
+    with site.client("alice") as alice, pytest.raises(NotFound):
+        alice.payment(discarded)
 
 
-def test_the_timers_and_the_alerts_are_valid(tmp_path):
-    require_programs("systemd-analyze", "promtool")
-    machine = Machine(tmp_path)
-    for heading in ("Ship the backups and the commit log", "Schedule the jobs", "Notice when shipping stops"):
-        machine.read(heading)
-    assert "offsite" not in machine.run("systemd-analyze verify etc/systemd/system/*")
-    machine.run("promtool check rules etc/prometheus/offsite.yml")
+def test_a_recovered_copy_ships_only_when_it_is_told_to_take_over(stopped, tmp_path):
+    stopped.run("keys", "save", stopped.keys)
+    stopped.run("ship")
+    (copy := tmp_path / "copy").mkdir()
+    (copy / "cluster.yaml").write_text(stopped.config.folder.config.read_text().replace("/disk/", "/spare/"))
+    assert call(copy, "recover", "--keys", stopped.keys, "--accept-loss").returncode == 0
+    before = stopped.open_repository().list_snapshots()
+    assert "--take-over" in call(copy, "ship").stderr
+    assert stopped.open_repository().list_snapshots() == before
+    assert call(copy, "ship", "--take-over").returncode == 0
+    assert "--take-over" in stopped.run("ship", expect=1).stderr
+
+
+def test_an_idle_cluster_makes_no_snapshot_but_notices_that_the_repository_is_gone(stopped):
+    stopped.ship()
+    stopped.ship()
+    assert [len(stopped.snapshots(tag)) for tag in ("log", "backup")] == [1, 1]
+    shutil.rmtree(stopped.repository)
+    with pytest.raises(CommandError, match="--init"):
+        stopped.ship()
+    assert not stopped.repository.exists()
+    stopped.ship(init=True)
+    assert [len(stopped.snapshots(tag)) for tag in ("log", "backup")] == [1, 1]
+
+
+def test_each_failure_is_one_error_and_a_missing_backup_disk_is_none(stopped, tmp_path, monkeypatch):
+    folder = stopped.config.folder
+    shutil.rmtree(stopped.config.backup_directory)
+    assert not stopped.ship().has_backup
+    assert stopped.snapshots("log")
+    with monkeypatch.context() as patch, file_lock(folder.shipment_lock), pytest.raises(LockHeld):
+        patch.setattr(ship, "_LOCK_TIMEOUT_S", 0.0)
+        stopped.ship()
+    with monkeypatch.context() as patch, pytest.raises(CommandError, match="not installed"):
+        patch.setenv("PATH", str(tmp_path))
+        stopped.ship()
+    shutil.rmtree(stopped.config.commit_log_root)
+    with pytest.raises(CommandError, match="no commit log"):
+        stopped.ship()
+    (folder.offsite_keys / "password").write_text("another")
+    with pytest.raises(CommandError, match="rejects the password"):
+        stopped.ship()
+
+
+def test_a_snapshot_during_which_a_segment_was_closed_is_replaced(stopped, monkeypatch):
+    run, [segment] = restic.Restic.run, stopped.config.commit_log_root.glob("gateway/*.log")
+
+    def close_segment(self, *arguments, **options):
+        output = run(self, *arguments, **options)
+        if "--tag=log" in arguments and segment.exists():
+            segment.rename(f"{segment}.5")
+        return output
+
+    monkeypatch.setattr(restic.Restic, "run", close_segment)
+    stopped.ship()
+    [snapshot] = stopped.snapshots("log")
+    files = stopped.open_repository().run("ls", "--json", snapshot.id)
+    assert f"{segment.name}.5" in files
+    assert "gateway/owner" not in files
+
+
+def test_the_lock_of_a_killed_restic_does_not_prevent_pruning(stopped):
+    stopped.ship()
+    keys, locks = stopped.config.folder.offsite_keys, stopped.repository / "locks"
+    command = ["restic", "--no-cache", "-r", stopped.repository, "-p", keys / "password", "backup", "--stdin"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as process:
+        wait_until(lambda: [*locks.glob("?" * 64)], "restic holds a lock")
+        process.kill()
+    write_shipments(stopped.config.folder, replace(read_shipments(stopped.config.folder), pruned_s=1.0))
+    assert stopped.ship().pruned_s > 1
+    assert not [*locks.iterdir()]
+
+
+def test_a_server_that_hangs_is_given_up_together_with_its_ssh(tmp_path, monkeypatch):
+    require_programs("restic")
+    (tmp_path / "ssh").write_text(f'#!/bin/sh\nprintf "%s\\n" $$ "$@" > "{tmp_path}/called"\nexec sleep 600\n')
+    (tmp_path / "ssh").chmod(0o755)
+    (keys := tmp_path / "the keys").mkdir()
+    for name, text in ("repository.json", json.dumps({"": "sftp:me@vault:a"})), ("password", "a"), ("ssh_key", ""):
+        (keys / name).write_text(text)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+
+    def has_called_ssh():
+        with pytest.raises(CommandError, match="does not respond"):
+            restic.Restic(keys, tmp_path / "cache").run("snapshots", timeout_s=3)
+        return (tmp_path / "called").exists() and "sftp" in (tmp_path / "called").read_text()
+
+    def has_exited():
+        try:
+            return psutil.Process(int(pid)).status() == psutil.STATUS_ZOMBIE
+        except psutil.NoSuchProcess:
+            return True
+
+    wait_until(has_called_ssh, "restic has started ssh")
+    pid, *arguments = (tmp_path / "called").read_text().splitlines()
+    assert {"me@vault", str(keys / "ssh_key")} <= set(arguments)
+    wait_until(has_exited, "ssh has been killed")

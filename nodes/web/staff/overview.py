@@ -8,7 +8,14 @@ from fastapi import APIRouter, Depends, Request, Response
 
 from interbank import OutcomeUnknown, Unavailable
 from interbank.v1.operator_pb2 import AuthorizeOverviewRequest, GetFiguresRequest, GetFiguresResponse
-from nodes.presentation.status import count_in_doubt, describe_backup, describe_own_ledger, leaders, list_warnings
+from nodes.presentation.status import (
+    count_in_doubt,
+    describe_backup,
+    describe_own_ledger,
+    describe_shipment,
+    leaders,
+    list_warnings,
+)
 from nodes.web.customers.pages import live, page, render
 from nodes.web.customers.sessions import CurrentSession
 from nodes.web.staff.demo_load import DemoPayment
@@ -86,6 +93,7 @@ def _describe(console: StaffConsole) -> dict[str, Any]:
         "latest_faults": {node: fault for fault in monitor.faults for node in fault.nodes},
         "in_doubt": count_in_doubt(monitor.nodes),
         "backup_age": describe_backup(monitor.nodes),
+        "shipment_age": describe_shipment(monitor.nodes),
         "warnings": list_warnings(monitor.nodes),
         "own_ledgers": {
             node.node: describe_own_ledger(node.counters["own_ledger"])
