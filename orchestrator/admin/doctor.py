@@ -56,6 +56,7 @@ from orchestrator.pki.key_file import unsaved_keys_warning
 from orchestrator.supervisor import preflight
 from orchestrator.supervisor.backup_monitor import check_newest_backup, find_newest_backup
 from orchestrator.supervisor.postmaster import find_programs
+from orchestrator.supervisor.shipments import has_restic
 
 DISK_FULL = 16 * 1024**2
 """The free disk space, in bytes, below which a node may soon be unable to commit."""
@@ -188,7 +189,7 @@ def _check_backups(config: ClusterConfig) -> Iterator[CheckResult]:
     if needs_backups and not config.backups:
         advice = "add `backups: {directory: /mnt/backups}` to cluster.yaml, and restart the cluster"
         yield CheckResult("backups", "warn", "the supervisor neither takes nor watches any backups", advice)
-    if config.offsite and not shutil.which("restic"):
+    if config.offsite and not has_restic():
         yield CheckResult("off site", "warn", "restic is not installed", "install it: `apt install restic`")
     elif needs_backups and not config.offsite:
         advice = "set `backups.offsite` in cluster.yaml, as docs/how-to/off-site-backups.md describes"

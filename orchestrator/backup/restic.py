@@ -4,7 +4,6 @@ import json
 import os
 import re
 import shlex
-import shutil
 import subprocess
 from contextlib import suppress
 from datetime import datetime
@@ -18,6 +17,7 @@ import psutil
 from nodes.common.errors import CommandError
 from nodes.common.platform import set_parent_death_signal
 from orchestrator.pki.offsite_keys import KNOWN_HOSTS, PASSWORD, SSH_KEY, read_address, read_environment
+from orchestrator.supervisor.shipments import has_restic
 
 LOG, BACKUP = "log", "backup"
 """The tags of the two kinds of snapshot."""
@@ -59,11 +59,11 @@ class Restic:
     """The repository that the directory ``keys`` describes. All methods raise `CommandError`."""
 
     def __init__(self, keys: Path, cache: Path) -> None:
-        if not (program := shutil.which("restic")):
+        if not has_restic():
             raise CommandError("restic is not installed: install it, for example with `apt install restic`")
         self.address, variables = read_address(keys), read_environment(keys)
         self._keys = keys
-        self._command = [program, "--cache-dir", str(cache), *_sftp_options(self.address, keys)]
+        self._command = ["restic", "--cache-dir", str(cache), *_sftp_options(self.address, keys)]
         self._secrets = [value for value in variables.values() if len(value) >= _SECRET_LENGTH_MIN]
         self._environment = {name: value for name, value in os.environ.items() if _INHERITED.fullmatch(name)}
         self._environment |= variables

@@ -1,6 +1,7 @@
 """The record that `cluster ship` keeps, from which the status shows the last shipment's age and warns about it."""
 
 import json
+import shutil
 import time
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -38,6 +39,11 @@ class ShipmentRecord:
     """When the last run found that the saved keys are out of date, if it did."""
     recovered_s: float = 0.0
     """When the cluster was recovered, if it has shipped no commit log since."""
+
+
+def has_restic() -> bool:
+    """Return whether restic is installed."""
+    return shutil.which("restic") is not None
 
 
 def read_shipments(folder: ClusterFolder) -> ShipmentRecord:

@@ -13,6 +13,7 @@ import pytest
 from interbank import Client, NotFound, Unauthenticated
 from nodes.common.errors import CommandError
 from nodes.common.lock import LockHeld, file_lock
+from nodes.common.waiting import poll
 from orchestrator.backup import restic, ship
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.supervisor.shipments import read_shipments, write_shipments
@@ -75,8 +76,10 @@ def site(tmp_path):
 
 @pytest.fixture
 def stopped(site):
-    """A cluster that has a backup and a commit log, and whose supervisor ships nothing."""
+    """Return a cluster that has a backup and a commit log, and whose supervisor ships nothing."""
     site.run("down")
+    shutil.rmtree(site.repository, ignore_errors=True)  # A slow start lasts until the first shipment.
+    site.config.folder.shipments.unlink(missing_ok=True)
     return site
 
 
@@ -92,7 +95,10 @@ def test_the_saved_keys_bring_back_every_payment_up_to_the_last_shipment(site, t
         with Client(f"localhost:{site.gateway_port}", tmp_path / "certs", "shell", api_key=key.secret) as client:
             client.balances()
 
-    wait_until(lambda: ("gateway", "saved_keys_outdated") in site.warnings(), "it has shipped", timeout_s=240)
+    while not read_shipments(site.config.folder).done_s:  # The first run is a minute away, beyond any deadline.
+        assert ("gateway", "shipment_failed") not in site.warnings()
+        poll(lambda: read_shipments(site.config.folder).done_s)
+    assert site.warnings() == {("gateway", "saved_keys_outdated")}
     site.run("keys", "save", site.keys)
     wait_until(lambda: not site.warnings(), "the warning ends")
     status = site.report("status")
@@ -179,12 +185,10 @@ def test_each_failure_is_one_error_and_a_missing_backup_disk_is_none(stopped, tm
     shutil.rmtree(stopped.config.backup_directory)
     assert not stopped.ship().has_backup
     assert stopped.snapshots("log")
-    with monkeypatch.context() as patch, file_lock(folder.shipment_lock), pytest.raises(LockHeld):
-        patch.setattr(ship, "_LOCK_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(ship, "_LOCK_TIMEOUT_S", 0.0)
+    with file_lock(folder.shipment_lock), pytest.raises(LockHeld):
         stopped.ship()
-    with monkeypatch.context() as patch, pytest.raises(CommandError, match="not installed"):
-        patch.setenv("PATH", str(tmp_path))
-        stopped.ship()
+    assert "restic is not installed" in call(stopped.folder, "ship", PATH=str(tmp_path)).stderr
     shutil.rmtree(stopped.config.commit_log_root)
     with pytest.raises(CommandError, match="no commit log"):
         stopped.ship()
@@ -199,14 +203,15 @@ def test_a_snapshot_during_which_a_segment_was_closed_is_replaced(stopped, monke
     def close_segment(self, *arguments, **options):
         output = run(self, *arguments, **options)
         if "--tag=log" in arguments and segment.exists():
-            segment.rename(f"{segment}.5")
+            segment.rename(f"{segment}.{10**18}")
         return output
 
     monkeypatch.setattr(restic.Restic, "run", close_segment)
     stopped.ship()
     [snapshot] = stopped.snapshots("log")
     files = stopped.open_repository().run("ls", "--json", snapshot.id)
-    assert f"{segment.name}.5" in files
+    assert f"{segment.name}.{10**18}" in files
+    assert "gateway/head" in files
     assert "gateway/owner" not in files
 
 

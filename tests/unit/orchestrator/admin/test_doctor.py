@@ -29,6 +29,7 @@ from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.key_file import save_keys
 from tests.support.described import node
 
+BACKUPS = "backups: {offsite: /mnt/vault}\n"
 HASH = hash_password("a long one")
 
 
@@ -38,14 +39,15 @@ def separate_disks(monkeypatch):
 
 
 @pytest.fixture
-def folder(tmp_path):
+def folder(tmp_path, monkeypatch):
     """Return the folder of a cluster that was up once and has nothing wrong with it."""
     address = f"{{address: localhost:{reserve_port()}}}"
     (tmp_path / "cluster.yaml").write_text(
-        f"gateway: {{address: localhost:{reserve_port()}}}\nbanks: {{HDFC: {address}}}\nbackups: {{}}\n"
+        f"gateway: {{address: localhost:{reserve_port()}}}\nbanks: {{HDFC: {address}}}\n{BACKUPS}"
         "alerts: {}\n"
     )
     (tmp_path / "alerts.secret").write_text("send_to: json://localhost\n")
+    monkeypatch.setattr(checks, "has_restic", lambda: True)
     write_user(tmp_path, HASH)
     folder = ClusterFolder(tmp_path)
     folder.state.mkdir(mode=0o700)
@@ -73,11 +75,11 @@ def test_a_healthy_cluster_passes(folder):
 
 
 def test_a_real_cluster_without_scheduled_backups_is_told_so_but_a_demo_is_not(folder):
-    folder.config.write_text(settings := folder.config.read_text().replace("backups: {}\n", ""))
-    assert [result.check for result in problems(folder)] == ["backups"]
+    folder.config.write_text(settings := folder.config.read_text().replace(BACKUPS, ""))
+    assert [result.check for result in problems(folder)] == ["backups", "off site", "key file"]
     for line in ("demo: true", "profile: test"):
         folder.config.write_text(settings + line)
-        assert "backups" not in [result.check for result in problems(folder)]
+        assert not {"backups", "off site"} & {result.check for result in problems(folder)}
 
 
 @pytest.mark.parametrize(
