@@ -211,8 +211,8 @@ def test_a_snapshot_during_which_a_segment_was_closed_is_replaced(stopped, monke
     [snapshot] = stopped.snapshots("log")
     files = stopped.open_repository().run("ls", "--json", snapshot.id)
     assert f"{segment.name}.{10**18}" in files
-    assert "gateway/head" in files
-    assert "gateway/owner" not in files
+    assert "/gateway/head" in files
+    assert "/gateway/owner" not in files
 
 
 def test_the_lock_of_a_killed_restic_does_not_prevent_pruning(stopped):
