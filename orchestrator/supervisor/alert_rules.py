@@ -25,6 +25,7 @@ _SHORT_MEMORY_FACTOR = 30
 _LONG_MEMORY_S = 86_400.0
 
 _CHECK_BACKUP_DISK = "Check that the backup disk is mounted and has room, and run `cluster backup`."
+_CHECK_REPOSITORY = "Check the repository's storage and the network, and run `cluster ship`."
 _WORDING: dict[str, tuple[str, str]] = {
     START_FAILED.code: ("the cluster cannot start", "Read the error in `journalctl -u payments`."),
     NOT_SERVING: ("it is down, or keeps crashing", "Find the cause in `cluster events`, and run `cluster up`."),
@@ -35,6 +36,10 @@ _WORDING: dict[str, tuple[str, str]] = {
     WarningCode.BACKUP_FAILED: ("the scheduled backup failed", _CHECK_BACKUP_DISK),
     WarningCode.BACKUP_MISSING: ("the last backup is missing", _CHECK_BACKUP_DISK),
     WarningCode.BACKUP_OVERDUE: ("a backup is overdue", _CHECK_BACKUP_DISK),
+    WarningCode.SHIPMENT_FAILED: ("the off-site shipment failed", _CHECK_REPOSITORY),
+    WarningCode.SHIPMENT_MISSING: ("the off-site copy is incomplete", _CHECK_REPOSITORY),
+    WarningCode.SHIPMENT_OVERDUE: ("an off-site shipment is overdue", _CHECK_REPOSITORY),
+    WarningCode.SAVED_KEYS_OUTDATED: ("the saved keys are out of date", "Run `cluster keys save FILE`."),
     WarningCode.ALERTS_FAILING: ("some alerts cannot be delivered", "Run `cluster alerts test`."),
     WarningCode.HEARTBEAT_FAILING: ("the heartbeat cannot be delivered", "Run `cluster alerts test`."),
 }
