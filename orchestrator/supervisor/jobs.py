@@ -12,7 +12,7 @@ import json
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, replace
 from datetime import datetime, timedelta
 from zoneinfo import ZoneInfo
 
@@ -29,8 +29,6 @@ _START_DELAY_MAX_S = 300.0
 _RETRY_DELAY_S = 30.0
 _RETRY_DELAY_MAX_S = 3600.0
 _DURATION_MAX_S = 12 * 3600.0
-_WEEK_S = 6.5 * 86_400
-"""Half a day short, so that the seventh daily run counts however late the first one began."""
 _NICENESS = 10
 
 
@@ -47,8 +45,6 @@ class Job:
     at: str = ""
     """The time of the daily run in ``time_zone``, such as ``03:00``. A job that has never run is due at once."""
     time_zone: str = "UTC"
-    weekly_options: list[str] = field(default_factory=list)
-    """The options that are added to the first run, and then to one run a week."""
 
     def is_due(self, done_s: float, now_s: float) -> bool:
         """Return whether the job must run, if its last completed run began at ``done_s``. Both are Unix times."""
@@ -67,7 +63,6 @@ class JobRecord:
 
     done_s: float = 0.0
     """When the last completed run began."""
-    weekly_done_s: float = 0.0
     ended_s: float = 0.0
     error: str = ""
     """What went wrong in the run that ended at ``ended_s``, or an empty string."""
@@ -106,11 +101,10 @@ class JobRunner:
     async def _run_once(self) -> bool:
         """Run the command, and return whether it has completed."""
         job, began_s = self._job, time.time()
-        is_weekly = not 0 <= began_s - self.record.weekly_done_s < _WEEK_S
-        options = [*(job.weekly_options if is_weekly else ()), "--lifeline-fd", str(self._lifeline_fd)]
+        command = [*job.command, "--lifeline-fd", str(self._lifeline_fd)]
         try:
             async with asyncio.timeout(_DURATION_MAX_S):
-                code, lines = await run_command([*job.command, *options], self._lifeline_fd, niceness=_NICENESS)
+                code, lines = await run_command(command, self._lifeline_fd, niceness=_NICENESS)
         except TimeoutError:
             code, lines = -1, ["error: the command did not finish, and was killed"]
         if code != OK and not lines:
@@ -119,8 +113,7 @@ class JobRunner:
         is_done = code in (OK, AUDIT_FAILED)
         self.record = replace(self.record, ended_s=time.time(), error="" if code == OK else _find_cause(lines))
         if is_done:
-            weekly_done_s = began_s if is_weekly else self.record.weekly_done_s
-            self.record = replace(self.record, done_s=began_s, weekly_done_s=weekly_done_s)
+            self.record = replace(self.record, done_s=began_s)
         if job.at:
             with suppress(OSError):  # At worst, the next supervisor repeats the run.
                 atomic_write(self._path, json.dumps(asdict(self.record)).encode())

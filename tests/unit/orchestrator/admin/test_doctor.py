@@ -43,8 +43,7 @@ def folder(tmp_path, monkeypatch):
     """Return the folder of a cluster that was up once and has nothing wrong with it."""
     address = f"{{address: localhost:{reserve_port()}}}"
     (tmp_path / "cluster.yaml").write_text(
-        f"gateway: {{address: localhost:{reserve_port()}}}\nbanks: {{HDFC: {address}}}\n{BACKUPS}"
-        "alerts: {}\n"
+        f"gateway: {{address: localhost:{reserve_port()}}}\nbanks: {{HDFC: {address}}}\n{BACKUPS}alerts: {{}}\n"
     )
     (tmp_path / "alerts.secret").write_text("send_to: json://localhost\n")
     monkeypatch.setattr(checks, "has_restic", lambda: True)

@@ -55,7 +55,7 @@ def run(tmp_path):
 
 
 def daily(script):
-    return Job("backup", ["sh", "-c", script, "sh"], at="03:00", weekly_options=["--from-scratch"])
+    return Job("backup", ["sh", "-c", script, "sh"], at="03:00")
 
 
 def set_clock(monkeypatch, read):
@@ -95,19 +95,10 @@ async def test_renewals_follow_the_wall_clock_and_continue_after_a_failure(
     assert all(line.startswith(expected) for line in lines)
 
 
-async def test_one_run_in_seven_has_the_weekly_options_even_if_the_supervisor_restarts(run, monkeypatch):
-    full_days = []
-    for day in range(15):
-        set_clock(monkeypatch, lambda day=day: (20_000 + day) * DAY_S + 4 * HOUR_S)
-        [line], _ = await run(daily('echo "$@"'))
-        full_days += [day] if "--from-scratch" in line else []
-    assert full_days == [0, 7, 14]
-
-
 @pytest.mark.parametrize("failure", ["kill -9 $$", "exit 1"])
-async def test_a_run_that_fails_is_repeated_with_its_options(run, tmp_path, failure):
-    lines, record = await run(daily(f'mkdir {tmp_path}/once 2>/dev/null && {failure}; echo "$@"'), 2)
-    assert ("--from-scratch" in lines[1], record.error) == (True, "")
+async def test_a_run_that_fails_is_repeated(run, tmp_path, failure):
+    lines, record = await run(daily(f"mkdir {tmp_path}/once 2>/dev/null && {failure}; echo done"), 2)
+    assert (lines[1], record.error) == ("done", "")
 
 
 async def test_a_finding_of_the_audit_is_reported_and_not_repeated(run):
