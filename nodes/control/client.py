@@ -48,7 +48,7 @@ def stream_command(
         connection.settimeout(timeout_s)
         _connect(connection, path)
         try:
-            connection.sendall(json.dumps(request).encode() + b"\n")
+            connection.sendall(encode_request(path, request))
             yield from map(parse_response, _read_lines(connection, timeout_s))
         except TimeoutError as error:
             pid, _ = peer_credentials(connection)
@@ -56,6 +56,24 @@ def stream_command(
             raise SupervisorTimeout(f"{name} does not respond; run `cluster down` to stop it") from error
         except ConnectionError:
             return
+
+
+def token_path(path: Path) -> Path:
+    """Return the file with the token that the socket at ``path`` requires. A confined process cannot read it."""
+    return path.with_suffix(".token")
+
+
+def read_token(path: Path) -> str:
+    """Return the token for the socket at ``path``, or nothing: the supervisor of release 3.0 has none."""
+    try:
+        return token_path(path).read_text(errors="replace")
+    except OSError:
+        return ""
+
+
+def encode_request(path: Path, request: Message) -> bytes:
+    """Return the line that sends ``request``, with its token, to the socket at ``path``."""
+    return json.dumps(request | {"token": read_token(path)}).encode() + b"\n"
 
 
 def parse_response(line: bytes) -> Message:

@@ -6,7 +6,6 @@ times in seconds.
 """
 
 import asyncio
-import json
 import sys
 import time
 from collections import deque
@@ -22,6 +21,7 @@ from nodes.common.tasks import first_to_end
 from nodes.control.client import (
     Message,
     Nodes,
+    encode_request,
     parse_response,
     read_nodes,
 )
@@ -230,7 +230,7 @@ class Monitor(History):
         with short_socket_path(self._config.control_socket) as address:
             reader, writer = await asyncio.open_unix_connection(address, limit=sys.maxsize)
         with closing(writer):
-            writer.write(json.dumps(request).encode() + b"\n")
+            writer.write(encode_request(self._config.control_socket, request))
             while (line := await reader.readline()).endswith(b"\n"):
                 on_response(parse_response(line))
 

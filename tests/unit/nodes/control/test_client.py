@@ -14,7 +14,7 @@ import pytest
 
 from nodes.common import waiting
 from nodes.control import client as control
-from nodes.control.client import SupervisorNotRunning, SupervisorTimeout, send_command
+from nodes.control.client import SupervisorNotRunning, SupervisorTimeout, encode_request, send_command
 from orchestrator.supervisor.control_server import serve_control_socket
 from tests.support.described import node
 
@@ -73,9 +73,16 @@ async def test_another_user_is_rejected_even_if_the_socket_can_be_opened(server,
     assert not server.requests
 
 
+@pytest.mark.parametrize("line", [b'{"do": "stop"}', b'{"do": "stop", "token": ""}', b'{"token": 1}', b"[]"])
+async def test_a_request_without_the_token_is_rejected(server, path, line):
+    [response] = await exchange(path, line + b"\n")
+    assert response.keys() == {"error"}
+    assert not server.requests
+
+
 async def test_a_request_is_cancelled_as_soon_as_its_client_disconnects(server, path):
     reader, writer = await asyncio.open_unix_connection(path)
-    writer.write(b'{"do": "wait"}\n')
+    writer.write(encode_request(path, {"do": "wait"}))
     await reader.readline()
     assert not server.closed.is_set()
     writer.close()
