@@ -320,7 +320,12 @@ class Identity:
     @property
     def is_console(self) -> bool:
         """Whether this is the web console, which is a client with a reserved name that many people use at once."""
-        return self.name == "console" and self.kind is PeerKind.CLIENT
+        return self.name in ("console", "customer-console") and self.kind is PeerKind.CLIENT
+
+    @property
+    def is_customer_console(self) -> bool:
+        """Whether this is the console that faces the internet, which the gateway accepts only for customers."""
+        return self.name == "customer-console" and self.kind is PeerKind.CLIENT
 
     @property
     def path(self) -> str:

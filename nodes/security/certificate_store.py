@@ -15,6 +15,7 @@ does not. The process enforces all of its revocation lists.
 """
 
 import os
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
@@ -95,6 +96,11 @@ class CertificateStore:
                 errors.append(error)
         if not usable:
             raise errors[0]
+        if usable[0].identity != usable[-1].identity:
+            # A console that now serves only customers must not keep a renewed key that can act for staff.
+            with suppress(OSError):
+                sources[0].key.unlink()
+            return usable[-1]
         return max(usable, key=_rank)
 
     def with_revocations(self, tls: Tls) -> Tls:

@@ -196,7 +196,8 @@ class AccessRule(google.protobuf.message.Message):
 
     @property
     def console(self) -> Global___ConsoleRule:
-        """A separate rule for the web console, whose certificate is `client/console`. If it is set, the console may also
+        """A separate rule for the web console, whose certificate is `client/console`, or `client/customer-console`
+        if it may act only for customers. If it is set, the console may also
         call the RPC, and this rule applies to it instead of `peers` and `roles`.
         """
 

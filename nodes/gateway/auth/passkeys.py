@@ -55,13 +55,16 @@ _NOT_ADDED = (
 class PasskeySettings:
     """The passkey settings from cluster.yaml.
 
-    ``origins`` lists the console's origins, in the form in which browsers send them.
+    ``origins`` lists the console's origins, in the form in which browsers send them. Those that are also in
+    ``customer_origins`` are accepted only from the customers' console, and the others never from there. A captured
+    customers' console can therefore not use what a staff member has signed on its pages to log in elsewhere.
     """
 
     cluster_name: str = ""
     cluster_id: str = ""
     origins: tuple[str, ...] = ()
     is_required_for_staff: bool = False
+    customer_origins: tuple[str, ...] = ()
 
 
 class PasskeyRequired(FailedPrecondition):
@@ -103,7 +106,6 @@ class PasskeyVerifier:
 
     def __init__(self, settings: PasskeySettings, limiter: LoginLimiter, monotonic: Callable[[], float]) -> None:
         self._settings = settings
-        self._origins = list(filter(passkey_host, settings.origins))
         self._limiter = limiter
         self._key = secrets.token_bytes(32)
         started_s = monotonic()
@@ -113,17 +115,17 @@ class PasskeyVerifier:
         self._paying_logins = TTLCache[tuple[str, bytes, bytes], bytes](math.inf, _PAYING_LOGIN_S, monotonic)
         """The passkey of each login whose payment has not arrived, by session, purchase and response digest."""
 
-    def require_origin(self, origin: str) -> None:
+    def require_origin(self, caller: Caller, origin: str) -> None:
         """Raise `FailedPrecondition`, with the reason, unless passkeys work on a page at ``origin``."""
-        if origin not in self._origins:
-            raise FailedPrecondition(self._explain_origin(), reason="PASSKEY_WRONG_ORIGIN")
+        if origin not in self._origins_of(caller):
+            raise FailedPrecondition(self._explain_origin(caller), reason="PASSKEY_WRONG_ORIGIN")
 
-    def begin_login(self, origin: str, purchase: bytes = b"") -> pb.PasskeyChallenge:
+    def begin_login(self, caller: Caller, origin: str, purchase: bytes = b"") -> pb.PasskeyChallenge:
         """Return a login challenge that any user's passkey can sign. Raises the same error as `require_origin`.
 
         ``purchase`` is the result of `digest_purchase`, if the login also confirms a payment.
         """
-        self.require_origin(origin)
+        self.require_origin(caller, origin)
         return pb.PasskeyChallenge(options=webauthn.request_options(self._issue("", purchase or _LOGIN)))
 
     def read_login(self, caller: Caller, text: str) -> Credential:
@@ -208,8 +210,8 @@ class PasskeyVerifier:
             raise self._count_failure(caller, "the answer to this passkey prompt has already been used: try again")
         if signed_digest != digest:
             raise self._count_failure(caller, "the passkey confirmed something other than this request: try again")
-        if credential.origin not in self._origins:
-            raise self._count_failure(caller, self._explain_origin())
+        if credential.origin not in self._origins_of(caller):
+            raise self._count_failure(caller, self._explain_origin(caller))
         try:
             yield
         except CredentialError as error:
@@ -218,13 +220,20 @@ class PasskeyVerifier:
             ) from None
         self._spent[body] = None
 
-    def _explain_origin(self) -> str:
-        if not self._origins:
+    def _origins_of(self, caller: Caller) -> list[str]:
+        return [
+            origin
+            for origin in filter(passkey_host, self._settings.origins)
+            if (origin in self._settings.customer_origins) == caller.identity.is_customer_console
+        ]
+
+    def _explain_origin(self, caller: Caller) -> str:
+        if not (origins := self._origins_of(caller)):
             return (
                 "passkeys need a console with a host name, such as localhost, and do not work at an IP address:"
                 " ask the cluster's operator to set console.address or console.public_url in cluster.yaml"
             )
-        return f"passkeys do not work at this address: open this page at {self._origins[0]}"
+        return f"passkeys do not work at this address: open this page at {origins[0]}"
 
     def _count_failure(self, caller: Caller, message: str, cause: str = "") -> PermissionDenied:
         """Return the error for an invalid credential. Raises `ResourceExhausted` after too many of them."""

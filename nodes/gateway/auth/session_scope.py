@@ -5,6 +5,7 @@ from enum import IntEnum
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.registry import User
 from nodes.core.roles import Role
+from nodes.rpc.context import Caller
 from nodes.rpc.errors import invalid_fields
 
 
@@ -20,8 +21,10 @@ class SessionScope(IntEnum):
         return self is SessionScope.ANY or user.role == Role.CUSTOMER
 
 
-def parse_session_scope(number: int) -> SessionScope:
+def parse_session_scope(number: int, caller: Caller) -> SessionScope:
     """Return the scope of a request. Raises `InvalidArgument`, because an unknown scope cannot be enforced."""
+    if number == SessionScope.ANY and caller.identity.is_customer_console:
+        return SessionScope.CUSTOMER
     try:
         return SessionScope(number)
     except ValueError:

@@ -22,7 +22,7 @@ from nodes.gateway.codecs.admin import check_field, parse_label
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.rpc.context import Caller, Context, current_caller
-from nodes.rpc.errors import FailedPrecondition, NotFound, RpcError
+from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, RpcError
 
 
 def invite(user: User, caller: Caller, *, keeps_mandates: bool = False) -> tuple[User, pb.ActivationLink]:
@@ -55,7 +55,7 @@ class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
         """Verify a link without using it up."""
         user, options = await self._engine.query(partial(self._verify, request.token, request.code)), ""
         if request.origin:
-            self._access.passkeys.require_origin(request.origin)
+            self._access.passkeys.require_origin(current_caller(), request.origin)
             # The old passkeys will be removed, so the browser must not exclude the devices that hold them.
             options = self._access.passkeys.begin_registration(
                 current_caller(), replace(user, passkeys=()), request.origin, link=request.token
@@ -75,6 +75,8 @@ class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
         """Replace the user's credentials and use up the link in one commit, and revoke the user's mandates."""
         caller, verify = current_caller(), partial(self._verify, request.token, request.code)
         user, passkey, password_hash = await self._engine.query(verify), None, ""
+        if user.role != Role.CUSTOMER and caller.identity.is_customer_console:
+            raise PermissionDenied("this site is for customers: open the link at the console for staff")
         if request.credential:
             check_field("new_password", not request.new_password, "cannot be combined with a passkey")
             name = parse_label(request.name or "Passkey", "must describe the device that stores the passkey")

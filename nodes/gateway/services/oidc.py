@@ -37,9 +37,9 @@ class OidcService(oidc_pb2_grpc.OidcServiceServicer):
         """Redeem the authorization code, verify the ID token, and start a session for the user it identifies."""
         check_field("code", 0 < len(request.code) <= _CODE_MAX, f"must be 1 to {_CODE_MAX} characters long")
         caller, host = current_caller(), peer_host(context)
-        scope = parse_session_scope(request.scope)
+        scope = parse_session_scope(request.scope, caller)
         if request.passkey_origin:
-            self._access.passkeys.require_origin(request.passkey_origin)
+            self._access.passkeys.require_origin(caller, request.passkey_origin)
         user = await self._access.oidc.complete(request, host, scope)
         result = await self._access.sessions.log_in_verified(user, caller, scope)
         self._audit.record(caller, "login", user=result.user, session=result.token_id, provider=request.provider)

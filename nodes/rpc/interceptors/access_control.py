@@ -3,7 +3,7 @@
 A rule lists the kinds of certificate that may call a method. If the method requires a session, the rule also lists
 the permitted user roles. A call is denied unless a rule allows it, and a server refuses to start if one of its
 methods has no rule. Some operator methods have a second rule, which allows the console to call them with the token
-of the user who is logged in.
+of the user who is logged in. The customers' console has the same rules, but only for customers.
 
 An API key must also have one of the rule's scopes, so a method that declares no scopes rejects every API key.
 Similarly, a token for the approval page is accepted only if the rule lists the user's role in ``approval_roles``.
@@ -86,7 +86,7 @@ class AccessControlInterceptor(Interceptor):
             require_scope(caller.principal, rule.scopes, _name(call))
             if kind is PeerKind.API:  # it forwards a client that has no certificate
                 kind = PeerKind.CLIENT
-        if kind not in rule.peers:
+        if kind not in rule.peers or (caller.identity.is_customer_console and _is_for_staff(call, declared)):
             raise PermissionDenied(f"the certificate of {caller.identity.path} may not call {_name(call)}")
         if rule.roles:
             assert caller.principal is not None
@@ -106,6 +106,13 @@ class AccessControlInterceptor(Interceptor):
                 )
             if rule is declared.console:
                 self._on_console_call(call, rule)
+
+
+def _is_for_staff(call: Call, declared: AccessRule) -> bool:
+    """Return whether a console's call has a staff member's token, or is the operator's and needs no token."""
+    if principal := call.authenticated_caller.principal:
+        return principal.role != access_pb2.ROLE_CUSTOMER
+    return declared.console is not None and declared.peers == {PeerKind.OPERATOR}
 
 
 def require_scope(principal: Principal, scopes: Collection[int], action: str) -> None:

@@ -53,6 +53,7 @@ _TIMELESS_SERVICES = (
     *(f"/interbank.v1.{name}Service/" for name in ("Node", "Certificate", "Clock", "Replica")),
 )
 """The calls that ReplicaService carries are checked one by one."""
+_LOGIN, _PASSKEY_SERVICE = "/interbank.v1.PaymentService/Login", "/interbank.v1.PasskeyService/"
 _HOST_MAX = 64
 _TOKEN_CHECK_INTERVAL_S = 5.0
 _CALLER_REMEMBERED_S = 24 * 3600
@@ -208,6 +209,9 @@ class AuthenticationInterceptor(Interceptor):
             is_allowed = identity.kind is PeerKind.CLIENT and self._tls.identity.kind is PeerKind.GATEWAY
             # The console makes these calls directly, so a proxy's key need not reach them.
             is_allowed &= self._rules.get(call.method, DENY_ALL).console is None
+            # Otherwise the API could turn a staff member's password into a console's session or a passkey.
+            is_allowed &= not (identity.is_console and call.method == _LOGIN)
+            is_allowed &= not (sender.kind is PeerKind.API and call.method.startswith(_PASSKEY_SERVICE))
         else:
             token = str(dict(call.metadata).get(FENCING_TOKEN_KEY, "")).encode()
             if not token or not secrets.compare_digest(token, self.fencing_token.encode()):

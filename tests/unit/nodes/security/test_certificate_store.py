@@ -8,6 +8,7 @@ import pytest
 
 from interbank.names import Identity, PeerKind
 from nodes.common.errors import ConfigError
+from nodes.common.files import atomic_write
 from nodes.security import proofs
 from nodes.security.certificate_store import CertificateStore, StoreConflict
 from nodes.security.private_keys import generate_key, key_pem, signing_request
@@ -167,3 +168,14 @@ def test_a_key_that_an_interrupted_renewal_left_behind_is_never_certified(bank):
     bank.store.create_request(bank.tls)
     with pytest.raises(ValueError, match="signing request"):
         bank.store.install(bank.tls, bank.authority.sign(interrupted, bank.identity))
+
+
+def test_a_console_that_now_serves_only_customers_deletes_its_renewed_key_for_staff(tmp_path):
+    authority = Authority(tmp_path)
+    own, staff = (
+        authority.leaf(authority.identity(PeerKind.CLIENT, name)) for name in ("customer-console", "console")
+    )
+    renewed = tmp_path / "store/renewed.pem"
+    atomic_write(renewed, staff.key.read_bytes() + staff.certificate.read_bytes())
+    assert CertificateStore(own, renewed.parent, PeerKind.CLIENT).load().identity.is_customer_console
+    assert not renewed.exists()
