@@ -34,6 +34,10 @@ class NodeSpec:
     """The URL at which users reach the API or the console. Empty for other nodes."""
     data: str = ""
     """The data directory of a PostgreSQL server. Empty for other nodes."""
+    copies: dict[str, str] = field(default_factory=dict)
+    """For a confined process, the path of each credential, by the path of the copy that it reads."""
+    variables: list[str] | None = None
+    """For a confined process, the patterns for the names of the environment variables that it inherits."""
 
     @property
     def node(self) -> str:
@@ -183,6 +187,7 @@ class Health:
             address=spec.address,
             listen=spec.listen,
             url=spec.url,
+            is_public=bool(spec.copies),
             certificate_ends_at=self.certificate.get("ends_at") or spec.certificate_ends_at,
             restarts=0 if spec.command else None,
         )
@@ -201,6 +206,8 @@ class NodeStatus(Health):
     listen: str = ""
     url: str = ""
     certificate_ends_at: str = ""
+    is_public: bool = False
+    """Whether the process is the API or a console for customers, which confine themselves if the kernel can."""
     is_progressing: bool = False
     """Whether the process is starting, and is using the CPU to do so."""
     pid: int | None = None

@@ -34,6 +34,7 @@ from nodes.http_api.forwarding import PaymentForwarder
 from nodes.http_api.openapi import add_documentation
 from nodes.http_api.webhook_client import WebhookClient
 from nodes.http_api.webhook_sender import Sender, Webhooks
+from nodes.http_server.confinement import confine
 from nodes.http_server.gateway import Gateway
 from nodes.http_server.problems import EXPECTED_ERRORS, to_problem
 from nodes.http_server.server import WebOptions, WebServer, web_options
@@ -90,6 +91,7 @@ def main(**values: Any) -> None:
     starts it with options derived from cluster.yaml.
     """
     options = ApiOptions(**values)
+    confine(options)
     clock.start(options.max_clock_offset, options.clock_fault)
     scale_deadlines(options.payment_timeout)
     enable_failpoints(options.failpoints)

@@ -73,9 +73,8 @@ def read_last(
     lines: list[LogLine] = []
     needle = where.request_id or where.payment_id
     for node in nodes:
-        log, stderr = _current_files(logs, node)
-        rotated = [logs / f"{node}.log.{number}" for number in range(1, _ROTATED_MAX + 1)]
-        for paths in ([log, *rotated], [stderr]):  # separately, since stderr may be older than the whole log
+        for current in _current_files(logs, node):  # separately, since stderr may be older than the whole log
+            paths = [current, *(Path(f"{current}.{number}") for number in range(1, _ROTATED_MAX + 1))]
             files = (read_reversed(path, node, (ends or {}).get(path, inf), needle) for path in paths)
             recent = takewhile(lambda line: line.time >= where.since, chain.from_iterable(files))
             lines += islice(filter(where.matches, recent), count)
@@ -143,8 +142,13 @@ def _inode_and_size(path: Path) -> tuple[int, int]:
     return status.st_ino, status.st_size
 
 
-def _current_files(logs: Path, node: str) -> tuple[Path, Path]:
-    return logs / f"{node}.log", logs / f"{node}.stderr"
+def confined_log(logs: Path, node: str) -> Path:
+    """Return the log of a confined process, which can rotate files only in a directory of its own."""
+    return logs / node / f"{node}.log"
+
+
+def _current_files(logs: Path, node: str) -> tuple[Path, Path, Path]:
+    return logs / f"{node}.log", confined_log(logs, node), logs / f"{node}.stderr"
 
 
 def _parse_line(data: bytes, node: str, path: Path) -> LogLine:

@@ -13,6 +13,7 @@ from interbank.names import PeerKind
 from nodes.common.clock import clock
 from nodes.common.process import exit_with_parent, run_node
 from nodes.common.startup import quick_imports
+from nodes.http_server.confinement import confine
 from nodes.http_server.gateway import Gateway
 from nodes.http_server.server import WebServer
 from nodes.web.customers.app import serve_customers
@@ -32,6 +33,7 @@ def main(**values: Any) -> None:
     options = ConsoleOptions(**values)
     if options.demo_users and (options.customers_only or not options.demo):
         raise click.UsageError("--demo-user requires --demo, and cannot be combined with --customers-only")
+    confine(options)
     clock.start(options.max_clock_offset, options.clock_fault)
     scale_deadlines(options.payment_timeout)
     exit_with_parent(options.lifeline_fd)

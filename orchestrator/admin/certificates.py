@@ -102,7 +102,7 @@ def ask_processes(config: ClusterConfig) -> list[Process]:
     trusted, leaves = authority.load_trusted(config.folder), _leaves_by_name(config)
 
     def ask(member: Member) -> Process:
-        identity = leaves[member.node].identity
+        identity = leaves[member.certificate_name].identity
         try:
             response = _connect(config, member, identity).get_certificate()
         except CallFailed as error:
@@ -161,13 +161,13 @@ def deliver_revocations(
 
     def deliver(member: Member) -> CallFailed | None:
         try:
-            _connect(config, member, leaves[member.node].identity).update_revocations(signed)
+            _connect(config, member, leaves[member.certificate_name].identity).update_revocations(signed)
         except CallFailed as error:
             return error
         return None
 
     def is_excused(process: Process) -> bool:
-        leaf = leaves[process.member.node]
+        leaf = leaves[process.member.certificate_name]
         return leaf.identity == revoked or (process.certificate is not None and process.is_revoked(leaf))
 
     with ThreadPoolExecutor() as threads:
@@ -204,7 +204,7 @@ def renew_processes(config: ClusterConfig, processes: Sequence[Process]) -> Iter
         failures.append(str(error))
     leaves = _leaves_by_name(config)
     for process in processes:
-        leaf = leaves[process.member.node]
+        leaf = leaves[process.member.certificate_name]
         if process.is_revoked(leaf) or (process.certificate and not _is_due(config, leaf, process.certificate)):
             continue
         try:
@@ -231,7 +231,7 @@ def rotate_certificates(
             " replaced with a valid one: start the gateway, or specify the certificates to replace"
         )
     leaves = _select(config, names, processes)
-    by_leaf = {leaf: [each for each in processes if each.member.node == leaf.name] for leaf in leaves}
+    by_leaf = {leaf: [each for each in processes if each.member.certificate_name == leaf.name] for leaf in leaves}
     for leaf in leaves:
         if leaf.has_own_key and (revokes_older or is_leaf_revoked(leaf)) and not by_leaf[leaf]:
             raise CommandError(
@@ -270,13 +270,13 @@ def rotate_certificates(
 
 
 def _select(config: ClusterConfig, names: Collection[str], processes: Sequence[Process]) -> list[LeafSpec]:
-    leaves, running = select_leaves(config, names), {each.member.node for each in processes}
+    leaves, running = select_leaves(config, names), {each.member.certificate_name for each in processes}
     if not names:  # a node that was readmitted from another folder looks revoked in this one
         leaves += [
             leaf
             for leaf in list_leaves(config)
             if leaf not in leaves
-            and any(each.member.node == leaf.name and not each.is_revoked(leaf) for each in processes)
+            and any(each.member.certificate_name == leaf.name and not each.is_revoked(leaf) for each in processes)
         ]
     absent = [leaf for leaf in leaves if config.is_operator_copy and leaf.name not in ("operator", *running)]
     if names and absent:

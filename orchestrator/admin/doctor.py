@@ -24,8 +24,9 @@ from nodes.common.errors import CommandError, ConfigError
 from nodes.common.hung_disk import within_timeout
 from nodes.common.lock import LockHeld, file_lock, is_held
 from nodes.common.outgoing_proxy import Proxy
+from nodes.common.platform import LANDLOCK_SIGNALS_VERSION, landlock_version
 from nodes.control.client import Nodes, SupervisorTimeout
-from nodes.core.process_names import GATEWAY
+from nodes.core.process_names import CONSOLE, GATEWAY
 from nodes.core.providers import STAFF, VERIFIABLE_CLAIMS, FreshLogin, Provider
 from nodes.core.roles import Role
 from nodes.presentation.status import format_age, is_down, list_warnings
@@ -114,6 +115,7 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
         "leftovers": _check_leftovers,
         "users": _check_users,
         "certificates": _check_certificates,
+        "confinement": _check_confinement,
         "ports": _check_ports,
         "postgres": _check_programs,
         "nodes": _check_cluster,
@@ -134,6 +136,21 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
             SupervisorTimeout,
         ) as error:  # the other checks still run
             yield CheckResult(name, "fail", str(error))
+
+
+def _check_confinement(config: ClusterConfig) -> Iterator[CheckResult]:
+    names = ", ".join(member.name for member in config.web_members if member.is_confined)
+    if names and (version := landlock_version()):
+        limit = "" if version >= LANDLOCK_SIGNALS_VERSION else "; before Linux 6.12, signals are not restricted"
+        yield CheckResult("confinement", "ok", f"confined with Landlock: {names}{limit}")
+    elif names:
+        detail = f"this kernel has no Landlock, so these processes can read every key: {names}"
+        advice = "before you publish them, use Linux 5.13 or newer with Landlock enabled, or `cluster export`"
+        yield CheckResult("confinement", "warn", detail, advice)
+    is_published = any(exposure.startswith(CONSOLE) for exposure in config.exposures)
+    if is_published and not config.has_customer_console:
+        detail = "the public console also serves staff, so it is not confined and can read every key"
+        yield CheckResult("confinement", "warn", detail, "give customers a replica with `audience: customers`")
 
 
 def _from_message(check: str, status: Literal["warn", "fail"], message: object) -> CheckResult:

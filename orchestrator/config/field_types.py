@@ -28,7 +28,7 @@ from interbank.names import (
     split_address,
 )
 from nodes.common.location import parse_postgres_url
-from nodes.core.process_names import API, CONSOLE
+from nodes.core.process_names import API, CONSOLE, CUSTOMER_CONSOLE
 from nodes.core.providers import (
     DISCOVERY_RULE,
     is_endpoint,
@@ -42,7 +42,7 @@ SUPERVISED = "supervised"
 _DURATION_MAX_S = 3600.0
 _TIME_OF_DAY = re.compile("([01]?[0-9]|2[0-3]):[0-5][0-9]")
 LOOPBACK_HOST = re.compile(r"localhost|127(\.[0-9]+){3}|::1", re.IGNORECASE)
-_RESERVED_NAMES = (API, CONSOLE, "ca", "gateway", "operator", "proxy", "shell")
+_RESERVED_NAMES = (API, CONSOLE, CUSTOMER_CONSOLE, "ca", "gateway", "operator", "proxy", "shell")
 _START_LIMIT = re.compile(r"(?P<starts>[0-9]{1,4}) starts in (?P<window>\S+)")
 
 

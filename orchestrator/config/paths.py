@@ -302,8 +302,30 @@ class ClusterFolder:
     # -- state/ -----------------------------------------------------------------
 
     def database(self, node: str) -> Path:
-        """Return the path of a node's SQLite database."""
-        return self.state / f"{node}.db"
+        """Return the path of a node's SQLite database. The API's stays in state/ until `move_api_database`."""
+        path = self.state / f"{node}.db"
+        return self.api_database if node == API and not path.exists() else path
+
+    @property
+    def api_database(self) -> Path:
+        """The SQLite database of the API, which may write only to directories of its own."""
+        return self.state / API / f"{API}.db"
+
+    def move_api_database(self) -> None:
+        """Move the database of a stopped API from where release 3.0 kept it. A repetition completes the move."""
+        if (old := self.database(API)) == (new := self.api_database):
+            return
+        new.parent.mkdir(mode=0o700, exist_ok=True)
+        if new.exists():  # An older release has run here since the last move.
+            Path(f"{new}-wal").unlink(missing_ok=True)
+            new.unlink()
+        for suffix in ("-shm", "-wal", ""):
+            with suppress(FileNotFoundError):
+                Path(f"{old}{suffix}").replace(f"{new}{suffix}")
+
+    def credential_copies(self, member: str) -> Path:
+        """Return the directory in which the supervisor keeps the credentials of a confined process."""
+        return self.state / f"{member}.credentials"
 
     def certificate_store(self, member: str) -> Path:
         """Return the directory in which a process stores the certificates and revocations that it receives."""

@@ -559,8 +559,16 @@ class ConsoleConfig(WebConfig):
     def origins(self) -> list[str]:
         """Every origin at which a browser may reach the console, with the preferred origin first."""
         urls = [self.checkout_url, *filter(None, [self.staff_public_url]), *map(self.url_at, self.addresses)]
-        origins = (url.lower().removesuffix(":443" if url.startswith("https:") else ":80") for url in urls)
-        return list(dict.fromkeys(origins))
+        return list(dict.fromkeys(map(_origin, urls)))
+
+    @property
+    def customer_origins(self) -> list[str]:
+        """The `origins` that lead to a process whose audience is ``customers``."""
+        audiences = {each.address: each.audience or self.audience for each in self.replicas}
+        if "customers" not in (audiences.values() or [self.audience]):
+            return []
+        staff = [self.url_at(address) for address, audience in audiences.items() if audience != "customers"]
+        return [origin for origin in self.origins if origin not in map(_origin, [self.staff_public_url, *staff])]
 
     @property
     def passkey_hosts(self) -> list[str]:
@@ -578,6 +586,10 @@ class ConsoleConfig(WebConfig):
         """Return the audience of the process with this name, such as ``console`` or ``console-2``."""
         own = {f"{CONSOLE}-{number}": each.audience for number, each in enumerate(self.replicas, 1)}
         return own.get(name) or self.audience
+
+
+def _origin(url: str) -> str:
+    return url.lower().removesuffix(":443" if url.startswith("https:") else ":80")
 
 
 class DefaultLimitsConfig(Section):

@@ -14,7 +14,7 @@ from interbank.names import (
 )
 from nodes.common.errors import CommandError
 from nodes.common.location import Location, LogLocation, PostgresLocation
-from nodes.core.process_names import API, CONSOLE, GATEWAY, POSTGRES
+from nodes.core.process_names import API, CONSOLE, CUSTOMER_CONSOLE, GATEWAY, POSTGRES
 from orchestrator.config.field_types import (
     LOOPBACK_HOST,
     SUPERVISED,
@@ -46,6 +46,17 @@ class Member:
     is_local: bool
     """Whether cluster.yaml places the process on this host. The supervisor starts it, unless it is deployed."""
     is_deployed: bool = False
+    is_customer_console: bool = False
+
+    @property
+    def certificate_name(self) -> str:
+        """The name of the process's certificate, which it shares with the other replicas for its audience."""
+        return CUSTOMER_CONSOLE if self.is_customer_console else self.node
+
+    @property
+    def is_confined(self) -> bool:
+        """Whether the process confines itself. In an export, the platform isolates it instead."""
+        return self.is_local and (self.node == API or self.is_customer_console)
 
     @property
     def is_replica(self) -> bool:
@@ -121,17 +132,19 @@ class ClusterConfig(ClusterSettings):
     @property
     def web_members(self) -> list[Member]:
         """The processes of the API and the console. `members` does not include them."""
-        return [
-            Member(
-                f"{name}-{number}" if section.replicas else name,
-                name,
-                ProcessConfig(address=each.address, listen=each.listen_address),
-                True,
-                bool(self.deployment),
-            )
-            for name, section in self.web.items()
-            for number, each in enumerate(section.servers, 1)
-        ]
+        members = []
+        for node, section in self.web.items():
+            for number, server in enumerate(section.servers, 1):
+                name = f"{node}-{number}" if section.replicas else node
+                process = ProcessConfig(address=server.address, listen=server.listen_address)
+                is_for_customers = isinstance(section, ConsoleConfig) and section.audience_of(name) == "customers"
+                members.append(Member(name, node, process, True, bool(self.deployment), is_for_customers))
+        return members
+
+    @property
+    def has_customer_console(self) -> bool:
+        """Whether a process of the console has the audience ``customers``."""
+        return any(member.is_customer_console for member in self.web_members)
 
     @property
     def api_addresses(self) -> list[str]:

@@ -10,7 +10,7 @@ from pathlib import Path, PurePosixPath
 from interbank.names import split_address
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
-from nodes.core.process_names import API, GATEWAY
+from nodes.core.process_names import API, CUSTOMER_CONSOLE, GATEWAY
 from orchestrator.config.field_types import SUPERVISED
 from orchestrator.config.topology import ClusterConfig, Member
 from orchestrator.deploy.checks import (
@@ -84,7 +84,7 @@ def export_compose(config: ClusterConfig, target: Path, image: str) -> list[str]
     processes = [describe_process(config, member) for member in members + web_members]
     owner = (os.getuid(), os.getgid()) if os.getuid() else (IMAGE_USER, IMAGE_USER)
     files = {
-        f"files/{process.member.node.lower()}/{name}": content
+        f"files/{process.member.certificate_name.lower()}/{name}": content
         for process in processes
         for name, content in process.files.items()
     }
@@ -115,7 +115,8 @@ def export_compose(config: ClusterConfig, target: Path, image: str) -> list[str]
 
 
 def _reject_taken_names(config: ClusterConfig) -> None:
-    taken = {"backup", "cluster", "recovery", *(f"recover-{node.lower()}" for node in config.nodes)}
+    taken = {"backup", "cluster", "recovery", CUSTOMER_CONSOLE}
+    taken |= {f"recover-{node.lower()}" for node in config.nodes}
     for name, bank in config.banks.items():
         if name.lower() in taken and bank.runs == "here":
             raise CommandError(
@@ -126,7 +127,7 @@ def _reject_taken_names(config: ClusterConfig) -> None:
 
 def _list_volumes(process: Process) -> list[str]:
     return [
-        f"./files/{process.member.node.lower()}:{process.files_path}:ro",
+        f"./files/{process.member.certificate_name.lower()}:{process.files_path}:ro",
         f"{process.name}-data:{process.data_path}",
         *([f"{process.name}-commit-log:{process.commit_log_path}"] if process.commit_log_path else []),
     ]

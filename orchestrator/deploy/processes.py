@@ -120,8 +120,8 @@ def prepare_sources(config: ClusterConfig, *, is_quiet: bool = False) -> None:
 def list_omissions(config: ClusterConfig) -> Iterator[str]:
     """Yield a note for each thing that the export does not contain and that the operator must provide."""
     for member in config.members + config.web_members:
-        if config.folder.signing_request(member.node).exists():
-            own = f"{member.node}.key" + (f" and {member.node}.crt" if member.is_replica else "")
+        if config.folder.signing_request(name := member.certificate_name).exists():
+            own = f"{name}.key" + (f" and {name}.crt" if member.is_replica else "")
             yield f"{member.name} keeps its own key: on its host, put {own} next to its other files"
     if config.alerts:
         yield "`alerts` is not applied, because an export has no supervisor: load the Prometheus alert rules"
@@ -169,10 +169,10 @@ def replace_nodes(config: ClusterConfig, changed: Mapping[str, BaseModel]) -> Cl
 
 def describe_process(config: ClusterConfig, member: Member, subfolder: str = "") -> Process:
     """Return one process of a cluster from `relocate`, with exactly the files that it needs. Raises OSError."""
-    folder, node = config.folder, member.node
+    folder, node, leaf = config.folder, member.node, member.certificate_name
     files_path, data_path = (PurePosixPath(root, "interbank", subfolder) for root in ("/etc", "/var/lib"))
-    own = [folder.ca_certificate, folder.revoked, *folder.credentials(node, is_replica=member.is_replica)]
-    absent = [path for path in (folder.key(node), folder.certificate(node)) if path not in own]
+    own = [folder.ca_certificate, folder.revoked, *folder.credentials(leaf, is_replica=member.is_replica)]
+    absent = [path for path in (folder.key(leaf), folder.certificate(leaf)) if path not in own]
     files: Files = {}
     moved = {}
     if node == GATEWAY:

@@ -43,7 +43,7 @@ from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.common.hung_disk import within_timeout
 from nodes.common.local_time import format_with_offset
-from nodes.core.process_names import API, CONSOLE, GATEWAY
+from nodes.core.process_names import API, CONSOLE, CUSTOMER_CONSOLE, GATEWAY
 from nodes.security.private_keys import generate_key, key_pem
 from nodes.security.trust_record import TRUST_RECORD_NAME
 from orchestrator.config.files import chmod_own, is_folder_exposed
@@ -150,6 +150,8 @@ def list_leaves(config: ClusterConfig, *, with_proxy: bool = False) -> list[Leaf
         identities[API] = Identity(config.name, PeerKind.API)
     if config.console:
         identities[CONSOLE] = Identity(config.name, PeerKind.CLIENT, CONSOLE)
+    if config.has_customer_console:
+        identities[CUSTOMER_CONSOLE] = Identity(config.name, PeerKind.CLIENT, CUSTOMER_CONSOLE)
     if with_proxy or config.folder.certificate(PROXY).exists():
         identities[PROXY] = Identity(config.name, PeerKind.PROXY)
     revoked, gateway = _load_revocations(config.folder), identities[GATEWAY]
@@ -164,8 +166,10 @@ def list_leaves(config: ClusterConfig, *, with_proxy: bool = False) -> list[Leaf
         },
     }
     addresses = config.addresses | {
-        name: ",".join(each.address for each in config.web_members if each.node == name) for name in config.web
+        name: ",".join(each.address for each in config.web_members if each.certificate_name == name)
+        for name in (*config.web, CUSTOMER_CONSOLE)
     }
+    hosts[CUSTOMER_CONSOLE] = (*hosts.get(CONSOLE, ()), *services.get(CONSOLE, ()))
     addresses[PROXY] = config.envoy.address
     return [
         LeafSpec(
@@ -257,7 +261,7 @@ def _require_keys_not_lost(config: ClusterConfig) -> None:
 def require_local_keys(config: ClusterConfig) -> None:
     """Raise `CommandError` if a process should run on this host, but its private key is on another host."""
     for member in config.members + config.web_members:
-        if member.is_local and (request := config.folder.signing_request(member.node)).exists():
+        if member.is_local and (request := config.folder.signing_request(member.certificate_name)).exists():
             raise CommandError(f"{member.name} has its key on another host: to run it here, delete {request}")
 
 
@@ -381,7 +385,8 @@ def _renew(folder: ClusterFolder, leaf: LeafSpec, ca: x509.Certificate | None, p
     issue_leaf(leaf, authority.require_signing_key(folder, f"{leaf.certificate.name} ({problem})"))
     if leaf.name == PROXY:
         return f"replaced; {PROXY_HINT}"
-    if leaf.identity.kind is PeerKind.CLIENT and leaf.name not in ("shell", CONSOLE) and problem != _MISSING:
+    is_handed_out = leaf.identity.kind is PeerKind.CLIENT and leaf.name != "shell" and not leaf.identity.is_console
+    if is_handed_out and problem != _MISSING:
         return f"replaced; give {leaf.name} the new certificate{'' if leaf.has_own_key else ' and key'}"
     # A process whose certificate is still usable is renewed over the network.
     return "; ".join(["replaced", *map(export_hint, () if was_usable or problem == _MISSING else leaf.remote)])
@@ -390,7 +395,8 @@ def _renew(folder: ClusterFolder, leaf: LeafSpec, ca: x509.Certificate | None, p
 def _report_removed_clients(config: ClusterConfig, ca: x509.Certificate | None) -> Iterator[CertificateChange]:
     """Report valid certificates of clients that are no longer in cluster.yaml: removal does not revoke them."""
     needed, revoked = {leaf.certificate for leaf in list_leaves(config)}, _load_revocations(config.folder)
-    needed.add(config.folder.certificate(CONSOLE))  # even if switched off, as its key was never handed out
+    # Even if they are switched off, because their keys were never handed out.
+    needed.update(map(config.folder.certificate, (CONSOLE, CUSTOMER_CONSOLE)))
     for path in sorted(set(config.folder.certs.glob("client/*.crt")) - needed):
         certificate, identity = load_certificate(path), Identity(config.name, PeerKind.CLIENT, path.stem)
         is_trusted = certificate is not None and ca is not None and is_issued_by(certificate, ca)

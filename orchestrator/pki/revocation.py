@@ -8,15 +8,15 @@ An entry is never removed. To readmit a bank or client, ``cluster certs rotate N
 
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 
 from interbank.names import Identity, PeerKind, match_name, parse_identity
-from interbank.tls import RevocationList, certificate_identity, load_revocations
+from interbank.tls import CertificateError, RevocationList, certificate_identity, load_revocations
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.common.hung_disk import within_timeout
-from nodes.core.process_names import API, CONSOLE
+from nodes.core.process_names import API, CONSOLE, CUSTOMER_CONSOLE, WEB
 from nodes.security.revocation_list import SignedList, covers, encode_revocations, load_lists, merge, sign_list
 from nodes.security.trust_record import TRUST_RECORD_NAME, encode_trust_record
 from orchestrator.config.paths import PROXY, ClusterFolder
@@ -30,6 +30,7 @@ from orchestrator.pki.x509 import load_certificates, valid_from
 def resolve_identity(config: ClusterConfig, name: str) -> Identity:
     """Return the identity for a name such as ``HDFC``, ``client/till`` or ``api``. Raises `CommandError`."""
     clients = ("shell", *config.clients, *([CONSOLE] if config.console else []))
+    clients += (CUSTOMER_CONSOLE,) if config.has_customer_console else ()
     name = match_name(name, ["gateway", "operator", PROXY, API, *config.banks, *clients])
     if name in ("gateway", "operator"):
         raise CommandError(
@@ -128,7 +129,12 @@ def _load_signed(folder: ClusterFolder) -> list[SignedList]:
     """Return the folder's signed list, and those that an operator elsewhere has sent to the local nodes."""
     name, trusted = folder.signed_revocations.name, authority.load_trusted(folder)
     paths = [folder.signed_revocations, *folder.state.glob(f"{folder.certificate_store('*').name}/{name}")]
-    return [each for path in paths for each in load_lists(path, trusted)]
+    lists = []
+    for path in paths:
+        # A captured public process must not be able to prevent its revocation by damaging its own copy.
+        with suppress(CertificateError) if path.parent.name.startswith(WEB) else nullcontext():
+            lists += load_lists(path, trusted)
+    return lists
 
 
 def write_revocations(folder: ClusterFolder, revoked: RevocationList) -> None:

@@ -12,6 +12,7 @@ import random
 import signal
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from uuid import uuid4
@@ -26,6 +27,7 @@ from nodes.control.codes import EventCode, ReasonCode
 from nodes.control.node_status import Health, NodeSpec, NodeStatus
 from nodes.telemetry.log_reader import format_time
 from orchestrator.supervisor.activity import Activity
+from orchestrator.supervisor.confinement import CredentialCopies
 from orchestrator.supervisor.events import RecordEvent
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.postmaster import read_state
@@ -127,6 +129,7 @@ class ManagedNode:
         self._last_lines: list[str] = []
         # The rest describes the current process.
         self._process: ChildProcess | None = None
+        self._copies = CredentialCopies({})
         self._instance = ""
         self._started_s = 0.0
         self._health = Health()
@@ -235,6 +238,11 @@ class ManagedNode:
         if was_ready:
             _record_readiness(self._record, self.spec.name, self._health)
 
+    def update_credentials(self) -> None:
+        """Pass rotated certificates and new revocations on to a confined process. Call this regularly."""
+        with suppress(OSError):  # On a full disk, for example, the next call tries again.
+            self._copies.update()
+
     def sample(self) -> None:
         """Measure the resource usage and trim the output file. Call this every few seconds."""
         self._usage = self._process.usage() if self._process else ProcessUsage()
@@ -326,7 +334,11 @@ class ManagedNode:
         kind = Postmaster if self.spec.data else ChildProcess
         try:
             failpoint("supervisor.spawn.before-exec")
-            self._process = kind(command, output=self._output, lifeline_fd=self._lifeline_fd)
+            self._copies = CredentialCopies(self.spec.copies)
+            self._copies.update()
+            self._process = kind(
+                command, output=self._output, lifeline_fd=self._lifeline_fd, variables=self.spec.variables
+            )
         except OSError as error:
             message = f"{error.strerror}: {error.filename or command[0]}"
             self._apply(Exited(None, message))

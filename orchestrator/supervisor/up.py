@@ -204,6 +204,7 @@ def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: Non
             f"  PGSERVICEFILE={shlex.quote(str(ledger.service_file))} psql service=ledger"
         )
     record_stores(config)
+    folder.move_api_database()
     return make_plan(config)
 
 
@@ -429,9 +430,13 @@ def _replan_console(folder: ClusterFolder, name: str, running: Mapping[str, Node
         place = attrgetter("address", "listen", "url")
         gateways = {node.name for node in running.values() if node.role == GATEWAY}
         if {name, *gateways} <= specs.keys() and all(place(specs[key]) == place(running[key]) for key in specs):
-            return specs[name]
+            # Another audience needs another certificate, and other origins at the gateway.
+            is_for_customers = config.console and config.console.audience_of(name) == "customers"
+            if bool(is_for_customers) == running[name].is_public:
+                return specs[name]
     _notify(
-        f"{name} keeps its settings, because cluster.yaml is invalid or has other addresses: see `cluster status`"
+        f"{name} keeps its settings, because cluster.yaml is invalid or has other addresses or audiences: see"
+        " `cluster status`"
     )
     return None
 

@@ -211,7 +211,7 @@ def restore(recording: Path, cluster: RunningCluster, postgres: Postgres | None)
             section = config["banks"][node] if node in BANKS else config[node]
             section.update(database=url, password_file=str(postgres.password_file))
         else:
-            folder.database(node).write_bytes(read(recording / f"sqlite/{node}.db.gz"))
+            (folder.state / f"{node}.db").write_bytes(read(recording / f"sqlite/{node}.db.gz"))
     folder.config.write_text(yaml.safe_dump(config))
 
 

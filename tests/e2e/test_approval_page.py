@@ -12,6 +12,7 @@ import threading
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from types import SimpleNamespace
 from uuid import uuid4
 
 import httpx
@@ -148,7 +149,7 @@ def test_a_customer_pays_by_keyboard_and_returns_to_a_shop_that_sees_no_referer(
 @pytest.mark.ci
 def test_a_logged_in_customer_who_follows_a_shops_link_stays_logged_in(cluster, shop, site, open_page):
     site.html = f'<a href="{ask(shop, description=HOSTILE).url}">Buy</a>'
-    page = open_page(cluster, "alice", site.url)
+    page = open_page(SimpleNamespace(console_url=cluster.public_url), "alice", site.url)
     page.get_by_role("link", name="Buy").click()
     expect_heading(page, "Choose an account")
     expect(page.get_by_role("img", name="QR code of this page")).to_be_visible()
@@ -318,8 +319,8 @@ def console_for_customers(cluster, folder, *options):
     config, address = load_config(cluster.folder / "cluster.yaml"), f"localhost:{reserve_port()}"
     member = next(member for member in config.web_members if member.name == "console-2")
     command = node_command(config, config.folder, member)
-    command += ["--listen", address, "--log", folder / "console.log", "--certificate-store", folder / "store"]
-    command += options
+    command += ["--listen", address, "--log", folder / "console.log", "--certificate-store", folder]
+    command += ["--may-write", folder, *options]
     command[command.index("-m")] = (
         "-cimport atexit, runpy, sys\n"
         "atexit.register(lambda: print(*sys.modules))\n"

@@ -245,4 +245,4 @@ def test_a_restore_keeps_later_removals_but_not_enrolments_and_no_log_has_the_se
     log_in(page, "Log in with HDFC", "c-1005")
     expect(page).to_have_url(f"{cluster.console_url}/account")
     cluster.run("audit")
-    assert not [log for log in cluster.folder.glob("logs/*.log") if "not-a-secret" in log.read_text()]
+    assert not [log for log in cluster.folder.glob("logs/**/*.log") if "not-a-secret" in log.read_text()]

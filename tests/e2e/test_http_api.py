@@ -293,7 +293,7 @@ def test_a_request_is_paid_once_through_its_link_which_no_log_keeps(cluster, ali
     assert (refund["original_id"], refund["metadata"]) == (payment["id"], {"why": "cold"})
     wrong = post(alice, "checkout/lookup", url=request["url"][:-1])
     assert problem(wrong) == (404, "not_found", "no", "url")
-    logs = "".join(each.read_text() for each in cluster.folder.glob("logs/*.*"))
+    logs = "".join(each.read_text() for each in cluster.folder.glob("logs/**/*.*"))
     assert "/v1/checkout/approve" in logs
     assert request["url"][-20:-1] not in logs + wrong.text
 
@@ -900,7 +900,9 @@ def test_no_error_and_no_log_repeats_a_password_or_a_token(cluster, alice):
     responses = [alice.post("/v1/sessions", content=each, headers=JSON) for each in bodies]
     responses.append(alice.post("/v1/sessions?password=hunter2"))
     assert [each.status_code for each in responses] == [400] * 5 + [401, 400]
-    texts = [each.text for each in responses] + [each.read_text() for each in cluster.folder.glob("logs/api*")]
+    texts = [each.text for each in responses] + [
+        each.read_text() for each in cluster.folder.glob("logs/**/api*.*")
+    ]
     assert "/v1/sessions" in "".join(texts)
     assert not re.search(f"hunter2|alice123|{alice.headers['Authorization'][-20:]}", "".join(texts))
 
@@ -937,13 +939,13 @@ def test_payments_reach_the_gateway_in_batches_and_the_api_logs_them(cluster, co
     def pay():
         response = alice.post("/v1/payments", json=PAYMENT, headers={"Idempotency-Key": str(uuid4())})
         payment_id = response.raise_for_status().json()["id"]
-        assert poll(lambda: payment_id in (logs / "api.log").read_text())
+        assert poll(lambda: payment_id in (logs / "api/api.log").read_text())
         assert payment_id in (logs / "audit.log").read_text()
         return payment_id
 
     assert poll(lambda: pay() not in (logs / "gateway.log").read_text())
     assert poll(lambda: re.search("ReplicaService/Forward.*stream_request", (logs / "gateway.log").read_text()))
-    assert alice.headers["Authorization"].split()[1] not in (logs / "api.log").read_text()
+    assert alice.headers["Authorization"].split()[1] not in (logs / "api/api.log").read_text()
 
 
 @pytest.fixture(scope="module")
@@ -962,7 +964,7 @@ def test_an_ordinary_cluster_has_no_test_routes_and_refuses_a_fault_without_payi
 @pytest.mark.slow
 def test_one_command_finds_a_request_with_its_user_and_its_error_code(cluster, alice, api_key):
     def find(request_id, node="api"):
-        assert poll(lambda: request_id in (cluster.folder / f"logs/{node}.log").read_text())
+        assert poll(lambda: request_id in next(cluster.folder.glob(f"logs/**/{node}.log")).read_text())
         lines = cluster.run("logs", "--http-request", request_id, "-o", "json").stdout.splitlines()
         return {(line["code"], line.get("user"), line.get("claimed_user")) for line in map(json.loads, lines)}
 

@@ -58,18 +58,21 @@ POST_FORMS = "main form[method=post], main form[hx-post]"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    """Serve all screens from this process at ``url``. The cluster's own console serves only customers."""
+    """Serve all screens from this process at ``url``, and only the customers' at ``customers_url``."""
     folder, address = tmp_path_factory.mktemp("pages"), f"localhost:{reserve_port()}"
     with RunningCluster(folder, is_web=True, has_sbi=False) as cluster:
         path, own = folder / "cluster.yaml", cluster.console_url.removeprefix("http://")
         # The gateway accepts passkeys only from the addresses in cluster.yaml, such as that of a load balancer.
-        console = f"replicas: ['{own}']\n  address: {address}\n  audience: customers"
+        console = f"replicas: ['{own}']\n  address: {address}"
         settings = "\nliveness: {hung_after: 5m}\ndefault_limits: {per_payment: 7654321}\n"
         path.write_text(path.read_text().replace(f"address: {own}", console) + settings)
         cluster.run("up")
         cluster.config, cluster.url = load_config(path), f"http://{address}"
+        customers = f"localhost:{reserve_port()}"
+        cluster.customers_url = f"http://{customers}"
         with (
             start_blocking_portal() as cluster.portal,
+            serve_console(cluster.portal, cluster.config, customers, customers_only=True),
             serve_console(cluster.portal, cluster.config, address) as (cluster.gateway, cluster.options),
             connect_gateway(cluster.config) as cluster.admin,
             cluster.client("alice") as cluster.alice,
@@ -336,7 +339,7 @@ def test_a_login_on_the_approval_page_opens_no_other_route_even_if_its_cookie_is
 
 
 def test_a_console_for_customers_has_no_route_for_staff_and_accepts_no_session_of_theirs(cluster, visit, routes):
-    alice, dave, eve = (Visitor(cluster.console_url, visit(user).cookies) for user in ("alice", "dave", "eve"))
+    alice, dave, eve = (Visitor(cluster.customers_url, visit(user).cookies) for user in ("alice", "dave", "eve"))
     assert (alice.get("/").location, eve.get("/").status) == ("/account", 401)
     for method, path, users in routes:
         if users and "alice" in users:
@@ -346,7 +349,7 @@ def test_a_console_for_customers_has_no_route_for_staff_and_accepts_no_session_o
 
 
 def test_a_console_for_customers_offers_no_login_for_staff_or_demo_users(cluster, provider):
-    page = Visitor(cluster.console_url).get("/login")
+    page = Visitor(cluster.customers_url).get("/login")
     assert not page.select("a[href^='/login/staff'], [name=password][value]")
     assert page.visitor.get("/login/staff").status == 404
 
@@ -744,7 +747,7 @@ def test_both_login_forms_accept_a_name_as_a_phone_types_it(cluster):
 
 
 def test_pages_for_customers_treat_an_operators_password_as_wrong(cluster):
-    for url, path in ((cluster.console_url, "/login"), (cluster.url, f"{ask(cluster)[1]}/login")):
+    for url, path in ((cluster.customers_url, "/login"), (cluster.url, f"{ask(cluster)[1]}/login")):
         right, wrong = (Visitor(url).post(path, user="dave", password=typed) for typed in ("dave123", "wrong"))
         assert (right.status, right.text, dict(right.visitor.cookies)) == (401, wrong.text, {})
 
@@ -1030,7 +1033,7 @@ def test_a_transfer_tells_a_merchant_from_a_person_and_warns_of_a_missing_name(c
 
 @pytest.mark.parametrize("payee", ["shop", "bob"])
 def test_a_permanent_link_is_paid_after_a_login_that_is_restricted_for_a_merchant(cluster, newcomer, payee):
-    visitor = Visitor(cluster.console_url)  # This console serves only customers.
+    visitor = Visitor(cluster.customers_url)  # This console serves only customers.
     login = visitor.get(f"/to/{payee}@HDFC").follow().form(user=newcomer, password=f"{newcomer}123")
     assert not visitor.cookies
     assert state(login.submit().follow().form(amount="3,50").submit()) == "receipt"
@@ -1791,7 +1794,7 @@ def test_every_link_opens_with_the_punctuation_that_followed_it_in_a_mail(cluste
 def test_a_console_for_customers_accepts_only_the_links_of_customers(cluster, visit):
     for role, statuses in (("ROLE_CUSTOMER", [200, 404]), ("ROLE_AUDITOR", [403, 200])):
         url = invite(visit("dave"), add_user(cluster, role))
-        links = url.replace(cluster.url, cluster.console_url), url
+        links = url.replace(cluster.url, cluster.customers_url), url
         assert [activate(link, NEW_PASSWORD).status for link in links] == statuses
 
 

@@ -98,7 +98,7 @@ def test_only_its_owner_sees_an_endpoint_and_never_its_secret_again(cluster, bob
     for response in bob.get(ENDPOINTS), bob.get(path), bob.patch(path, json={}):
         assert endpoint["id"] in response.text
         assert "whsec_" not in response.text
-    assert not [log for log in cluster.folder.glob("logs/api*") if b"whsec_" in log.read_bytes()]
+    assert not [log for log in cluster.folder.glob("logs/**/api*.*") if b"whsec_" in log.read_bytes()]
     with Customer(cluster, "alice") as alice:
         assert alice.get(ENDPOINTS).status_code == 401
         alice.log_in()

@@ -15,6 +15,7 @@ from interbank.deadlines import scale_deadlines
 from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.customers import CustomerClient, load_bank_tls
 from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.connector import create_test_certificates
 from tests.support.cluster_files import set_database
 from tests.support.http_api import Customer
@@ -56,7 +57,7 @@ class HistoryCluster(RunningCluster):
             target = postgres.create_database(f"history_{store}")
             set_database(self.folder, store, target.url, target.password_file)
         self.run("recover", "--yes")
-        (self.folder / "state/api.db").unlink()  # The API starts on an empty database.
+        ClusterFolder(self.folder).database("api").unlink()  # The API starts on an empty database.
         assert not list(self.folder.glob("state/*.db"))
 
     def lose_database(self, store: str) -> None:

@@ -7,6 +7,7 @@ import asyncio
 import copy
 from collections.abc import Callable, Iterator
 from contextlib import aclosing, contextmanager, nullcontext, suppress
+from dataclasses import replace
 from itertools import takewhile
 from types import SimpleNamespace
 from typing import Any
@@ -22,6 +23,7 @@ from interbank.v1 import access_pb2, oidc_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_server.gateway import Gateway, Stubs
 from nodes.http_server.server import WebServer
+from nodes.web.customers.app import serve_customers
 from nodes.web.options import ConsoleOptions
 from nodes.web.staff.app import serve_everyone
 from orchestrator.config.topology import ClusterConfig
@@ -107,17 +109,18 @@ class FaultyGateway(Gateway):
 
 @contextmanager
 def serve_console(
-    portal: BlockingPortal, config: ClusterConfig, address: str
+    portal: BlockingPortal, config: ClusterConfig, address: str, *, customers_only: bool = False
 ) -> Iterator[tuple[FaultyGateway, ConsoleOptions]]:
-    """Serve all screens of a running cluster at ``address``, on the event loop of ``portal``."""
-    config = config.model_copy(update={"console": config.console.model_copy(update={"audience": "everyone"})})
+    """Serve the screens of a running cluster at ``address``, on the event loop of ``portal``."""
     options = console_options(*node_command(config, config.folder, config.web_members[-1]), "--listen", address)
+    if customers_only:
+        options = replace(options, customers_only=True, demo_users=())
     server, stop = WebServer("console", options, PeerKind.CLIENT, "plain"), asyncio.Event()
     gateway = FaultyGateway(options.gateway, lambda: server.tls)
 
     async def serve():
         async with aclosing(gateway):
-            await serve_everyone(options, server, gateway, stop)
+            await (serve_customers if customers_only else serve_everyone)(options, server, gateway, stop)
 
     def is_ready():
         assert not serving.done(), serving.result()

@@ -178,9 +178,10 @@ def test_each_setting_reaches_exactly_the_processes_that_it_concerns(config, tmp
         "--lease-duration 4s": "AXIS",
         "--retention-days 400": "gateway HDFC SBI AXIS",
         "--max-clock-offset 20s": "gateway HDFC SBI AXIS api console",
-        f"--revoked {plan.folder.revoked}": "gateway HDFC SBI AXIS api console",
+        f"--revoked {plan.folder.revoked}": "gateway HDFC SBI AXIS console",
         "--outgoing-proxy http://proxy:3128": "gateway api",
-        f"--outgoing-proxy-credentials {tmp_path}/proxy.secret": "gateway api",
+        f"--outgoing-proxy-credentials {tmp_path}/proxy.secret": "gateway",
+        f"--outgoing-proxy-credentials {tmp_path}/state/api.credentials/proxy-credentials": "api",
         "--public-url https://api.example": "api",
         "--webhook-allow 12.0.0.0/8": "api",
         "--trusted-proxy 10.0.0.0/8": "api",
@@ -210,3 +211,20 @@ def test_each_setting_reaches_exactly_the_processes_that_it_concerns(config, tmp
 @pytest.mark.slow
 def test_demo_passwords_are_refused_once_other_machines_can_connect(config, extra, is_refused):
     assert ("--refuse-demo-passwords" in make_plan(config(extra)).nodes[0].command) == is_refused
+
+
+@pytest.mark.parametrize(
+    ("console", "origins"),
+    [
+        ("{address: 'localhost:1'}", []),
+        ("{address: 'localhost:1', audience: customers}", ["http://localhost:1"]),
+        (
+            "{public_url: 'https://pay.example', staff_public_url: 'https://staff.example',"
+            " replicas: ['localhost:2', {address: 'localhost:1', audience: customers}]}",
+            ["https://pay.example", "http://localhost:1"],
+        ),
+    ],
+)
+def test_the_gateway_learns_which_origins_belong_to_the_customers_console(config, console, origins):
+    gateway, *_ = make_plan(config(f"{SETTINGS.partition('console:')[0]}console: {console}")).nodes
+    assert [value for flag, value in pairwise(gateway.command) if flag == "--customer-origin"] == origins
