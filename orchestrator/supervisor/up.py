@@ -108,14 +108,14 @@ def bring_up(
 
 def run_in_foreground(
     config: ClusterConfig, timeout_s: float, on_event: EventListener, lifeline_fd: int | None
-) -> None:
-    """Run as the daemon until the cluster stops. Waits at most ``timeout_s`` for an earlier daemon to exit."""
+) -> bool:
+    """Run as the daemon, as `supervise` does. Waits at most ``timeout_s`` for an earlier daemon to exit."""
     with cluster_lock(config.folder.state):
         if _is_up_after_transition(config.folder, timeout_s):
             raise CommandError("the cluster is already running in the background; run `cluster down` to stop it")
         plan = prepare(config, _notify)
         _require_ports(plan.nodes)
-    supervise(plan, on_event, lifeline_fd)
+    return supervise(plan, on_event, lifeline_fd)
 
 
 def is_settled(nodes: Nodes) -> bool:

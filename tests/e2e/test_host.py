@@ -219,11 +219,16 @@ def test_the_units_commands_take_over_a_running_cluster_and_restart_a_killed_one
     before, start = read_commands(tmp_path)
     try:
         call(tmp_path, "up").check_returncode()
-        for stop, code in (signal.SIGKILL, -signal.SIGKILL), (signal.SIGTERM, 0):
+        unit = (tmp_path / "host/payments.service").read_text()
+        restart_code = int(re.search(r"^RestartForceExitStatus=(\d+)", unit, re.MULTILINE)[1])
+        for stop, code in (signal.SIGKILL, -signal.SIGKILL), (signal.SIGTERM, restart_code), (None, 0):
             subprocess.run(before, cwd=tmp_path, check=False)
             with started(start, tmp_path) as supervisor:
                 wait_until(lambda: call(tmp_path, "status").returncode == 0, "the cluster is ready")
-                supervisor.send_signal(stop)
+                if stop:
+                    supervisor.send_signal(stop)
+                else:
+                    call(tmp_path, "down").check_returncode()
                 assert supervisor.wait() == code
     finally:
         call(tmp_path, "down")
