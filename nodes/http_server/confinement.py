@@ -20,7 +20,13 @@ import click
 import interbank
 import nodes
 from nodes.common.exit_reason import report_exit
-from nodes.common.platform import SYSTEM_FILES, landlock_version, restrict_files, restrict_system_calls
+from nodes.common.platform import (
+    SYSTEM_FILES,
+    forbid_listening,
+    landlock_version,
+    restrict_files,
+    restrict_system_calls,
+)
 from nodes.common.process import EXIT_CONFIG, EXIT_TEMPFAIL, FILE, combine_options, is_disk_failure
 
 
@@ -79,6 +85,12 @@ def confine(options: ConfinementOptions) -> None:
     except OSError as error:
         report_exit(f"error: this process cannot confine itself: {error}")
         sys.exit(EXIT_TEMPFAIL if is_disk_failure(error) else EXIT_CONFIG)
+
+
+def keep_to_own_ports(options: ConfinementOptions) -> None:
+    """Call this once the process listens, so that it can never stand in for another one, such as the staff's."""
+    if options.confine is not None and landlock_version():
+        forbid_listening()
 
 
 def _list_shared() -> list[str | Path]:

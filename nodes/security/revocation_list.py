@@ -21,6 +21,8 @@ from interbank.names import Identity, parse_identity
 from interbank.tls import CertificateError, RevocationList
 
 _END = b"-----END X509 CRL-----\n"
+_FILE_BYTES_MAX = 16 * 1024 * 1024
+"""A captured process can make its copy of the file larger than the memory of whoever reads it."""
 _DATE_MAX = int(datetime(9999, 1, 1, tzinfo=UTC).timestamp())
 
 
@@ -72,7 +74,9 @@ def load_lists(path: Path, authorities: Sequence[x509.Certificate]) -> list[Sign
     anyway. Raises `CertificateError` if the file is damaged or cannot be read.
     """
     try:
-        *blocks, rest = path.read_bytes().split(_END)
+        with path.open("rb") as file:
+            *blocks, rest = file.read(_FILE_BYTES_MAX).split(_END)
+            rest += file.read(1)
         if rest or not blocks:
             raise ValueError("it is incomplete")
         crls = [x509.load_pem_x509_crl(block + _END) for block in blocks]

@@ -1,6 +1,7 @@
 """An attacker who runs code in the customers' console or the HTTP API gains no key but that process's own."""
 
 import json
+import os
 import socket
 import ssl
 import subprocess
@@ -48,6 +49,7 @@ def attack(cluster, name, attempts):
     command = process.cmdline()
     module, *options = command[command.index("-m") + 1 : command.index("--instance")]
     arguments = [sys.executable, "-P", intruder.__file__, module, json.dumps(attempts), *options]
+    arguments += ["--listen", f"localhost:{reserve_port()}"]
     done = subprocess.run(arguments, env=process.environ(), capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
@@ -97,6 +99,11 @@ def test_a_public_process_cannot_reach_the_code_or_other_processes(cluster, name
         f"os.symlink('{other}', '{logs}/{name}.log.1')",
         f"os.link('{other}', '{logs}/{name}.log.2')",
         f"os.mkfifo('{logs}/{name}.log.3')",
+        f"os.chmod('{other}', 0)",
+        f"os.chown('{other}', -1, -1)",
+        f"os.utime('{other}')",
+        f"resource.prlimit({gateway}, resource.RLIMIT_CORE, (0, 0))",
+        "socket.create_server(('127.0.0.1', 0))",
         "socket.socket(socket.AF_UNIX)",
         *[f"os.kill({gateway}, 0)"] * (landlock_version() >= LANDLOCK_SIGNALS_VERSION),
     ]
@@ -130,11 +137,13 @@ def test_certificates_and_the_authority_rotate_without_a_restart(cluster):
         assert after.certificate["serial"] != before[name].certificate["serial"]
 
 
-def test_a_damaged_list_in_a_public_process_does_not_prevent_a_revocation(cluster):
+@pytest.mark.parametrize("size_bytes", [7, 2**40])
+def test_a_damaged_list_in_a_public_process_does_not_prevent_a_revocation(cluster, size_bytes):
     (planted := cluster.folder / "state/console-1.certs/revoked.crl").write_text("damaged")
+    os.truncate(planted, size_bytes)
     try:
-        cluster.run("certs", "revoke", "client/lost", expect=None)
-        assert "client/lost" in (cluster.folder / "certs/ca/revoked.json").read_text()
+        cluster.run("certs", "revoke", f"client/lost-{size_bytes}", expect=None)
+        assert f"client/lost-{size_bytes}" in (cluster.folder / "certs/ca/revoked.json").read_text()
     finally:
         planted.unlink()
 
