@@ -24,7 +24,7 @@ _HUNG_AFTER_S = 30.0
 _GRACE_S = 2 * 3600.0
 """How late a backup may be. This covers its duration, and the day on which the clocks go back."""
 _CLOCK_SLACK_S = 300.0
-"""How far a file server's clock may be behind."""
+"""How far a file server's clock may be from this machine's."""
 
 
 class _Scan(NamedTuple):
@@ -40,7 +40,8 @@ def find_newest_backup(directory: Path) -> float | None:
         for backup in directory.iterdir():
             with suppress(FileNotFoundError, NotADirectoryError, PermissionError):  # lost+found, for example
                 times.append((backup / MANIFEST).stat().st_mtime)
-    return max(times, default=None)
+    # A backup from a clock that was ahead would hide every failure until that date.
+    return max((time_s for time_s in times if time_s < time.time() + _CLOCK_SLACK_S), default=None)
 
 
 def check_newest_backup(directory: Path, newest_s: float | None, expected_s: float = 0.0) -> NodeWarning | None:

@@ -125,6 +125,8 @@ def codes(monitor):
         (25, 1, "", ["backup_missing"]),
         (25, 1, "the disk is full", ["backup_failed"]),
         (1, 2, "the disk is full", []),
+        (-1000, 1, "the disk is full", ["backup_failed"]),
+        (-1000, 1, "", ["backup_missing"]),
     ],
 )
 async def test_a_problem_with_the_backups_causes_one_warning(tmp_path, backup_age_h, run_age_h, error, expected):
@@ -133,7 +135,7 @@ async def test_a_problem_with_the_backups_causes_one_warning(tmp_path, backup_ag
         (manifest := tmp_path / "any/backup.json").touch()
         os.utime(manifest, (time.time() - backup_age_h * HOUR_S,) * 2)
     run_s = time.time() - run_age_h * HOUR_S
-    monitor = BackupMonitor(tmp_path, SimpleNamespace(record=JobRecord(run_s, run_s, run_s, error)))
+    monitor = BackupMonitor(tmp_path, SimpleNamespace(record=JobRecord(run_s, run_s, error)))
     async with running(monitor.run()):
         await until(lambda: codes(monitor) or monitor.complete(node("gateway")).backup_age_s)
     assert codes(monitor) == expected
