@@ -8,6 +8,7 @@ that a recovery needs. Its tags name its kind and its timeline, and its host nam
 - The owner makes a snapshot at least every `_HEARTBEAT_S`. A recovered cluster therefore takes over once the owner
   has been silent since the recovery and for `_SILENCE_S`, which never happens to a copy of a running cluster.
 - Each owner's timelines are thinned out separately, so a new history never displaces the snapshots of an old one.
+  The last snapshots of a former history never expire, because a wrong clock would otherwise delete them.
 """
 
 import socket
@@ -52,7 +53,6 @@ _ATTEMPTS = 3
 _PRUNE_INTERVAL_S = 86_400.0
 _PRUNE_RETRY_S = 3600.0
 _POLICY = "--keep-within=2h", "--keep-daily=7", "--keep-weekly=8", "--keep-monthly=12"
-_FORMER_HISTORY_KEPT_S = 366 * 86_400.0
 _NOT_SHIPPED = "owner", ".*.part"
 
 
@@ -67,7 +67,7 @@ class _Source(NamedTuple):
 
 
 def ship(config: ClusterConfig, backups: Path, logs: Path, *, init: bool, take_over: bool) -> ShipmentRecord:
-    """Ship what is new in the directories ``backups`` and ``logs``, and prune the repository once a day.
+    """Ship what is new in the directories ``backups`` and ``logs``, and prune and check the repository daily.
 
     ``init`` allows replacing a repository that has vanished, and ``take_over`` allows writing to that of another
     cluster directory. Raises `CommandError`, but first ships whatever can be shipped.
@@ -180,28 +180,18 @@ class _Shipment:
         elif not 0 <= now_s - self.record.pruned_s < interval_s:
             self.update(pruned_s=now_s, prune_error="it was interrupted")
             try:
-                self._forget_expired(now_s)
+                self._prune_and_check()
                 self.update(prune_error="")
             except CommandError as error:
                 self.update(prune_error=str(error))
         if self.record.prune_error:
-            raise CommandError(f"everything was shipped, but pruning failed, because {self.record.prune_error}")
+            raise CommandError(f"everything was shipped, but the daily check failed: {self.record.prune_error}")
 
-    def _forget_expired(self, now_s: float) -> None:
-        snapshots = self._restic.list_snapshots()
-        newest = filter(None, (find_newest(snapshots, tag) for tag in (LOG, BACKUP)))
-        current = {(snapshot.host, snapshot.tags) for snapshot in newest}
-        # restic's policy would keep the last snapshots of a former owner or timeline for ever.
-        if expired := [
-            snapshot.id
-            for snapshot in snapshots
-            if snapshot.tags & {LOG, BACKUP}
-            and (snapshot.host, snapshot.tags) not in current
-            and now_s - snapshot.time_s > _FORMER_HISTORY_KEPT_S
-        ]:
-            self._restic.run("forget", *expired, timeout_s=TRANSFER_TIMEOUT_S)
+    def _prune_and_check(self) -> None:
         selection = f"--tag={LOG}", f"--tag={BACKUP}", "--group-by=host,tags"
         self._restic.run("forget", "--prune", *selection, *_POLICY, timeout_s=TRANSFER_TIMEOUT_S)
+        # A shipment trusts the index, so it would not notice that the storage has lost files.
+        self._restic.run("check", timeout_s=TRANSFER_TIMEOUT_S)
 
     def _has_own(self, tag: str) -> bool:
         newest = find_newest(self._snapshots, tag)

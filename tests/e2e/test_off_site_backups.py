@@ -227,6 +227,15 @@ def test_the_lock_of_a_killed_restic_does_not_prevent_pruning(stopped):
     assert not [*locks.iterdir()]
 
 
+def test_a_repository_that_has_lost_a_file_fails_its_daily_check(stopped):
+    stopped.ship()
+    max((stopped.repository / "data").glob("*/*"), key=lambda pack: pack.stat().st_size).unlink()
+    write_shipments(stopped.config.folder, replace(read_shipments(stopped.config.folder), pruned_s=1.0))
+    with pytest.raises(CommandError):
+        stopped.ship()
+    assert read_shipments(stopped.config.folder).prune_error
+
+
 def test_a_server_that_hangs_is_given_up_together_with_its_ssh(tmp_path, monkeypatch):
     require_programs("restic")
     (tmp_path / "ssh").write_text(f'#!/bin/sh\nprintf "%s\\n" $$ "$@" > "{tmp_path}/called"\nexec sleep 600\n')
