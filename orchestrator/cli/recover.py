@@ -136,6 +136,8 @@ def recover(ctx: click.Context, /, *, bank: str | None, is_rehearsal: bool, file
         require_here(ctx, folder, "on a new machine, pass --backup and --keys; to recover")
     result = (rehearse if is_rehearsal else recover_cluster)(folder, options)
     print_recovery(result, values["output"], dry_run=options.dry_run, is_rehearsal=is_rehearsal)
+    if options.keys and not (is_rehearsal or options.dry_run or (folder.root / "host").exists()):
+        _announce("If this server needs the systemd unit and the nginx site, run `cluster export host`.")
 
 
 @click.command()

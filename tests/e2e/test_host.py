@@ -16,7 +16,9 @@ import httpx
 import pytest
 
 from nodes.rpc.context import PASSKEY_CREDENTIAL_KEY
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
+from orchestrator.deploy import host as deploy_host
 from tests.support.authenticator import Authenticator
 from tests.support.running_cluster import call
 from tests.support.timing import wait_until
@@ -205,13 +207,21 @@ def test_nothing_but_a_passkey_logs_in_at_the_staffs_host(host, member):
 @pytest.mark.ci
 def test_systemd_accepts_the_unit_even_in_a_directory_with_an_awkward_name(tmp_path):
     require_programs("systemd-analyze")
-    call(tmp_path, *INIT, "100% campus").check_returncode()
+    (checkout := tmp_path / "checkout").mkdir()
+    call(checkout, *INIT, "../100% campus").check_returncode()
     unit = tmp_path / "100% campus/host/payments.service"
     assert list(unit.parent.iterdir()) == [unit], "a rehearsal has no site"
     command = ["systemd-analyze", "verify", "--recursive-errors=no", "payments.service"]
     (tmp_path / unit.name).write_bytes(unit.read_bytes())
     verified = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (verified.returncode, "payments.service" in verified.stderr) == (0, False), verified.stderr
+
+
+def test_an_installed_unit_is_recognized_by_its_directory(tmp_path, monkeypatch):
+    call(tmp_path, *INIT, "100% campus").check_returncode()
+    monkeypatch.setattr(deploy_host, "UNIT_DIRECTORY", tmp_path / "100% campus/host")
+    assert deploy_host.find_installed_unit(ClusterFolder(tmp_path / "100% campus")) == "payments"
+    assert not deploy_host.find_installed_unit(ClusterFolder(tmp_path))
 
 
 def test_the_units_commands_take_over_a_running_cluster_and_restart_a_killed_one(tmp_path):
