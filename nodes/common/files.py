@@ -38,7 +38,8 @@ def atomic_write(path: Path, content: bytes | Iterable[bytes], *, mode: int | No
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if mode is None else mode)
         try:
             with os.fdopen(descriptor, "wb") as file:
-                if mode is not None:
+                # The umask may have changed the mode. A confined process may not call fchmod.
+                if mode is not None and os.fstat(descriptor).st_mode & 0o777 != mode:
                     os.fchmod(descriptor, mode)
                 file.writelines([content] if isinstance(content, bytes) else content)
                 file.flush()
