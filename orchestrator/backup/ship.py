@@ -135,6 +135,7 @@ class _Shipment:
             if self.record.repository == repository and not init:
                 raise CommandError(f"{error}, or run `cluster ship --init` if it is lost for good") from None
             self._restic.run("init")
+            self.update(prune_error="")
         if self.record.repository != repository:
             self.record = ShipmentRecord(repository=repository, recovered_s=self.record.recovered_s)
         self.update(setting=self._setting)

@@ -41,6 +41,7 @@ def export_host(config: ClusterConfig, target: Path) -> list[Path]:
         scheme = urlsplit(console.url).scheme
         files["payments.conf"] = render("nginx.conf", sites=sites, prefix=prefix, scheme=scheme)
     write_export(target, files)
+    (target / "payments.service").chmod(0o644)  # Its copy inherits the mode, and `cluster up` looks for that copy.
     return [target / name for name in files]
 
 

@@ -221,6 +221,7 @@ def test_an_installed_unit_is_recognized_by_its_directory(tmp_path, monkeypatch)
     call(tmp_path, *INIT, "100% campus").check_returncode()
     monkeypatch.setattr(deploy_host, "UNIT_DIRECTORY", tmp_path / "100% campus/host")
     assert deploy_host.find_installed_unit(ClusterFolder(tmp_path / "100% campus")) == "payments"
+    assert (tmp_path / "100% campus/host/payments.service").stat().st_mode & 0o004, "root's copy must be readable"
     assert not deploy_host.find_installed_unit(ClusterFolder(tmp_path))
 
 

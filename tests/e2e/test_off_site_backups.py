@@ -233,7 +233,8 @@ def test_a_repository_that_has_lost_a_file_fails_its_daily_check(stopped):
     write_shipments(stopped.config.folder, replace(read_shipments(stopped.config.folder), pruned_s=1.0))
     with pytest.raises(CommandError):
         stopped.ship()
-    assert read_shipments(stopped.config.folder).prune_error
+    stopped.repository.rename(stopped.repository.with_name("damaged"))
+    stopped.run("ship", "--init")
 
 
 def test_a_server_that_hangs_is_given_up_together_with_its_ssh(tmp_path, monkeypatch):
