@@ -78,6 +78,10 @@ def confine(options: ConfinementOptions) -> None:
     try:
         for directory in options.may_write:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            # The process cannot do this later, as it would for a database that was copied with a wider mode.
+            for path in directory.iterdir():
+                if path.is_file() and path.stat().st_mode & 0o077:
+                    path.chmod(0o600)
         if landlock_version():
             shared = _without(options.confine.resolve(), {Path(path).resolve() for path in _list_shared()})
             restrict_files(readable=[*shared, *options.may_read], writable=options.may_write)
