@@ -3,7 +3,7 @@
 - Logging in: `login`, `passkeys`, `oidc`, `activation` and `demo_users`. `security` manages a user's credentials.
 - An account: `account`, `receive` with its `sale`, `checkout` (requests and mandates), `api_keys` and `webhooks`.
 - A stall's tills: `tills` for the owner, and `till` for a paired phone.
-- Paying: `approval`, with `links`, `attempts` and `link_watcher`. `send` leads to it.
+- Paying: `approval`, with `approval_states`, `links`, `attempts` and `link_watcher`. `send` leads to it.
 - One transaction: `payment`, with its `diagram`.
 - Every page, including the staff's: `state`, `sessions`, `cookies`, `cookie_jar`, `targets` (where a login may
   lead) and `pages` (rendering and live updates).

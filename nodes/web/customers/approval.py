@@ -1,5 +1,7 @@
 """The approval page, on which a payer approves a payment request or a transfer (`nodes.web.customers.links`).
 
+`nodes.web.customers.approval_states` has the table of its states, and says in which of them money moves.
+
 For a request, pressing the button does not call the gateway. It stores an attempt with a new idempotency key in a
 cookie (`nodes.web.customers.attempts`), and redirects back to the page. The page then sends that attempt to the
 gateway until it has an outcome. A reload, the back button and a second tab therefore all continue the same
@@ -19,7 +21,7 @@ from contextlib import suppress
 from functools import lru_cache
 from http import HTTPStatus
 from io import BytesIO
-from typing import Annotated, NamedTuple
+from typing import Annotated
 
 import segno
 from fastapi import APIRouter, Depends, Form, Request, Response
@@ -47,6 +49,15 @@ from nodes.rpc.errors import PASSKEY_FIELD
 from nodes.rpc.fair_queue import FairQueue
 from nodes.web.customers import attempts
 from nodes.web.customers.amounts import read_amount
+from nodes.web.customers.approval_states import (
+    Answer,
+    Result,
+    State,
+    can_approve,
+    choose_state,
+    is_declined_transfer,
+    keeps_attempt,
+)
 from nodes.web.customers.cookies import APPROVAL_PATH, has_timed_out
 from nodes.web.customers.demo_users import working_demo_users
 from nodes.web.customers.i18n import N_, _
@@ -107,16 +118,6 @@ class _Entries(BaseModel):
         return pb.ApproveRequest(link=link.secret, transfer=transfer)
 
 
-class _Try(NamedTuple):
-    """The approval that the current request has sent, if any, and what has become of it."""
-
-    order: pb.ApproveRequest | None
-    failure: str | None
-    """Why the approval has failed, "" if it has not, or None if its outcome is unknown."""
-    duplicate: payment_pb2.Payment | None
-    """The recent payment because of which a transfer was not sent."""
-
-
 class _Approval(_Entries):
     bank: str = Field(pattern="^[A-Za-z0-9_-]{1,64}$")
     grants_mandate: bool = False
@@ -128,7 +129,7 @@ async def show(request: Request, console: CurrentConsole, link: _Link) -> Respon
     """Show the current state of the payment, after sending any attempt whose outcome is still unknown."""
     if _is_speculative(request) and attempts.may_have_attempt(request, link.secret):
         # The outcome is shown only once, and nobody may see this response. If somebody does, the page continues.
-        return _page(request, "waiting", link)
+        return _page(request, State.WAITING, link)
     with suppress(Unauthenticated):
         session = await current_session(request, console)
         if session.role == "customer":
@@ -198,7 +199,7 @@ async def approve(
     form: Annotated[_Approval, Form()],
 ) -> Response:
     """Send a transfer, or start an attempt to approve a request unless an earlier one has no outcome yet."""
-    if link.payee:
+    if link.is_transfer:
         order = form.to_order(link, console.config.currency)
         order.payer_account = f"{session.user}@{form.bank}"
         return await _show_to_customer(request, console, session, link, order)
@@ -253,11 +254,11 @@ async def respond_with_error(request: Request, error: Exception) -> Response:  #
     try:
         code, link = problem.status, parse_link(request.url.path)
     except NotFound:
-        return _page(request, "unknown", None, code=404)
+        return _page(request, State.UNKNOWN, None, code=404)
     if isinstance(error, FormError) or PASSKEY_FIELD in dict(problem.violations):
         return problem.to_response()  # static/passkeys.js shows it in the form
     if isinstance(error, ClientError) and error.reason == "TOO_MANY_LOOKUPS":
-        return _page(request, "refused", link, code=code, error=explain(error))
+        return _page(request, State.REFUSED, link, code=code, error=explain(error))
     if code == HTTPStatus.METHOD_NOT_ALLOWED and request.url.path == link.url:
         return Response(status_code=code, headers={"Allow": "GET, HEAD, POST"})
     session = getattr(request.state, "session", None)
@@ -267,9 +268,9 @@ async def respond_with_error(request: Request, error: Exception) -> Response:  #
     if request.method == "POST" and code < 429:
         return redirect(link.url)  # a stale form has approved nothing; the page has a new one
     if code < 429:
-        return _page(request, "unknown", link, code=404)
+        return _page(request, State.UNKNOWN, link, code=404)
     may_have_paid = attempts.may_have_attempt(request, link.secret) or hasattr(request.state, "has_approved")
-    return _page(request, "waiting" if may_have_paid else "unavailable", link, code=code)
+    return _page(request, State.WAITING if may_have_paid else State.UNAVAILABLE, link, code=code)
 
 
 async def show_login(
@@ -289,9 +290,9 @@ async def show_login(
         console.providers[None] = providers
     form = {"user": user, "error": error, "providers": providers}
     if checkout is None:  # A recovery may have lost a link that was paid. Only its payer can be shown that.
-        return _page(request, "unknown", link, None, 404 if code == 200 else code, offers_login=True, **form)
+        return _page(request, State.UNKNOWN, link, None, 404 if code == 200 else code, offers_login=True, **form)
     if checkout.status != _OPEN:
-        return _page(request, "closed", link, checkout, code, offers_login=True, **form)
+        return _page(request, State.CLOSED, link, checkout, code, offers_login=True, **form)
     payee = checkout.payee_account.partition("@")[0]
     working = await working_demo_users(console.gateway, console.config.demo_users)
     offered = [each.name for each in working if describe_role(each.role) == "customer" and each.name != payee]
@@ -300,7 +301,7 @@ async def show_login(
         "has_attempt": attempts.may_have_attempt(request, link.secret),
     }
     is_idle = has_timed_out(request, console.server.tls, link.url)
-    return _page(request, "login", link, checkout, code, is_idle=is_idle, **form, **context)
+    return _page(request, State.LOGIN, link, checkout, code, is_idle=is_idle, **form, **context)
 
 
 def _to_order(link: Link, session: Session, attempt: attempts.Attempt) -> pb.ApproveRequest:
@@ -316,82 +317,79 @@ def _to_order(link: Link, session: Session, attempt: attempts.Attempt) -> pb.App
 async def _show_to_customer(
     request: Request, console: Console, session: Session, link: Link, order: pb.ApproveRequest | None
 ) -> Response:
+    """Send ``order`` if the payment can still be approved, and show the state that results."""
     async with wait_in(_payers, session.user):
-        return await _advance_checkout(request, console, session, link, order)
-
-
-async def _advance_checkout(
-    request: Request, console: Console, session: Session, link: Link, order: pb.ApproveRequest | None
-) -> Response:
-    async def read(link: Link) -> pb.GetOwnCheckoutResponse:
-        query = pb.GetOwnCheckoutRequest(link=link.secret, transfer=link.transfer)
-        return await session.call(console, lambda gateway: gateway.checkout.GetOwnCheckout, query, _TIMEOUT_S)
-
-    view = await read(link)
-    failure: str | None = ""
-    duplicate = None
-    if order and not order.payer_account:
-        amount_minor = order.transfer.amount_minor or view.checkout.amount_minor
-        order.payer_account = _choose_account(await _read_funds(console, session), view.checkout, amount_minor)
-    if order and order.payer_account and view.checkout.status == _OPEN and not view.HasField("payment"):
-        request.state.has_approved = True
-        try:
-            failure, duplicate = await _send(console, session, order, view)
-        except PasskeyPrompt:  # The gateway does not know the attempt.
-            if request.method == "POST":
-                raise
-            failure = "unconfirmed"
-        if not view.HasField("payment"):
-            view = await read(link)
-    for _retry in range(_RETRIES_FOLLOWED_MAX):  # An old tab must not report a decline that a retry has overcome.
-        is_declined = link.payee and view.payment.outcome == payment_pb2.OUTCOME_DECLINED
-        if not is_declined or not (later := await read(link.after_decline())).HasField("payment"):
-            break
-        link, view = link.after_decline(), later
-    response = await _show_view(request, console, link, view, _Try(order, failure, duplicate))
-    is_open = failure in (None, "unconfirmed") or view.HasField("payment")
-    is_committed = view.payment.outcome == payment_pb2.OUTCOME_COMMITTED
-    if attempts.may_have_attempt(request, link.secret) and (is_committed or not is_open):
+        view, answer = await _read_view(console, session, link), Answer(Result.NOT_SENT)
+        if order and not order.payer_account:
+            funds = await _read_funds(console, session)
+            amount_minor = order.transfer.amount_minor or view.checkout.amount_minor
+            order.payer_account = _choose_account(funds, view.checkout, amount_minor)
+        if order and order.payer_account and can_approve(view):
+            answer = await _send(request, console, session, order, view)
+            if not view.HasField("payment"):
+                view = await _read_view(console, session, link)
+        link, view = await _follow_retries(console, session, link, view)
+        response = await _show_state(request, link, view, order, answer)
+    if attempts.may_have_attempt(request, link.secret) and not keeps_attempt(view, answer.result):
         attempts.delete_attempt(request, response, link.secret)
     return response
 
 
-async def _show_view(
-    request: Request, console: Console, link: Link, view: pb.GetOwnCheckoutResponse, tried: _Try
+async def _read_view(console: Console, session: Session, link: Link) -> pb.GetOwnCheckoutResponse:
+    query = pb.GetOwnCheckoutRequest(link=link.secret, transfer=link.transfer)
+    return await session.call(console, lambda gateway: gateway.checkout.GetOwnCheckout, query, _TIMEOUT_S)
+
+
+async def _follow_retries(
+    console: Console, session: Session, link: Link, view: pb.GetOwnCheckoutResponse
+) -> tuple[Link, pb.GetOwnCheckoutResponse]:
+    """Return the last try at a transfer, because an old tab must not report a decline that a retry overcame."""
+    for _retry in range(_RETRIES_FOLLOWED_MAX):
+        if not is_declined_transfer(view, is_transfer=link.is_transfer):
+            break
+        if not (later := await _read_view(console, session, link.after_decline())).HasField("payment"):
+            break
+        link, view = link.after_decline(), later
+    return link, view
+
+
+async def _show_state(
+    request: Request, link: Link, view: pb.GetOwnCheckoutResponse, order: pb.ApproveRequest | None, answer: Answer
 ) -> Response:
-    order, failure, duplicate = tried
-    checkout, payment, session = view.checkout, view.payment, request.state.session
-    if payment.outcome == payment_pb2.OUTCOME_COMMITTED:
-        if link.payee:
-            checkout.amount_minor, checkout.description = payment.amount_minor, payment.memo
-        return _page(request, "receipt", link, checkout, payee=view.payee, payment=payment, is_new=bool(order))
+    console, session = request.app.state.console, request.state.session
+    checkout, payment = view.checkout, view.payment
+    state = choose_state(view, answer.result, is_transfer=link.is_transfer)
     typed, account = (order.transfer, order.payer_account) if order else (None, "")
-    if link.payee and payment.outcome == payment_pb2.OUTCOME_DECLINED:
-        typed = pb.DirectTransfer(amount_minor=payment.amount_minor, memo=payment.memo)
-        link, failure, account = (
-            link.after_decline(),
-            PaymentView.from_proto(payment).reason,
+    if is_declined_transfer(view, is_transfer=link.is_transfer):
+        typed, account = (
+            pb.DirectTransfer(amount_minor=payment.amount_minor, memo=payment.memo),
             payment.payer_account,
         )
-    elif failure is None or view.HasField("payment"):
-        return _page(request, "waiting", link, checkout)
-    if checkout.status != _OPEN or view.is_for_another_payer:
-        return _page(request, "closed" if checkout.status != _OPEN else "another_payer", link, checkout)
-    if view.needs_fresh_authentication:  # a new login, so that no attempt has to keep a password
-        error = _(_NO_FRESH_LOGIN) if view.cannot_authenticate_afresh else ""
-        return await show_login(request, console, link, error=error, user=session.user)
-    funds = await _read_funds(console, session)
-    context = {
-        "payee": view.payee,
-        "funds": funds,
-        # After a failure, no other account is chosen for the payer.
-        "chosen": account or _choose_account(funds, checkout, checkout.amount_minor),
-        "failure": failure,
-        "typed": typed,
-        "duplicate": duplicate,
-        "duplicate_url": duplicate and link._replace(payment_id=duplicate.payment_id).url,
-    }
-    return _page(request, "form", link, checkout, 200, **context)
+        answer = answer._replace(result=Result.DECLINED, reason=PaymentView.from_proto(payment).reason)
+        link = link.after_decline()
+    match state:
+        case State.RECEIPT:
+            if link.is_transfer:
+                checkout.amount_minor, checkout.description = payment.amount_minor, payment.memo
+            return _page(request, state, link, checkout, payee=view.payee, payment=payment, is_new=bool(order))
+        case State.LOGIN:  # a new login, so that no attempt has to keep a password
+            error = _(_NO_FRESH_LOGIN) if view.cannot_authenticate_afresh else ""
+            return await show_login(request, console, link, error=error, user=session.user)
+        case State.FORM:
+            funds, duplicate = await _read_funds(console, session), answer.duplicate
+            context = {
+                "payee": view.payee,
+                "funds": funds,
+                # After a failure, no other account is chosen for the payer.
+                "chosen": account or _choose_account(funds, checkout, checkout.amount_minor),
+                "failure": answer.failure,
+                "typed": typed,
+                "duplicate": duplicate,
+                "duplicate_url": duplicate and link._replace(payment_id=duplicate.payment_id).url,
+            }
+            return _page(request, state, link, checkout, 200, **context)
+        case _:
+            return _page(request, state, link, checkout)
 
 
 async def _read_funds(console: Console, session: Session) -> Balances:
@@ -408,33 +406,44 @@ def _choose_account(funds: Balances, checkout: pb.Checkout, amount_minor: int) -
 
 
 async def _send(
-    console: Console, session: Session, order: pb.ApproveRequest, view: pb.GetOwnCheckoutResponse
-) -> tuple[str | None, payment_pb2.Payment | None]:
-    """Send an approval, and return the ``failure`` and the ``duplicate`` of `_Try`.
+    request: Request, console: Console, session: Session, order: pb.ApproveRequest, view: pb.GetOwnCheckoutResponse
+) -> Answer:
+    """Send an approval. This is the page's only call that moves money.
 
-    If the gateway's answer contains everything that the receipt shows, the payment is added to ``view``.
+    If the gateway's response contains everything that the receipt shows, the payment is added to ``view``.
     """
+    request.state.has_approved = True
     try:
-        answer = await session.call(console, lambda gateway: gateway.checkout.Approve, order, _TIMEOUT_S)
-        if answer.HasField("duplicate"):
-            return "", answer.duplicate
-        require_known_outcome(answer.payment.outcome)
-    except NotStarted:
-        return "not_started", None
-    except Rejected as error:
-        if PASSKEY_FIELD in dict(error.violations):
+        response = await session.call(console, lambda gateway: gateway.checkout.Approve, order, _TIMEOUT_S)
+        if response.HasField("duplicate"):
+            return Answer(Result.DUPLICATE, duplicate=response.duplicate)
+        require_known_outcome(response.payment.outcome)
+    except PasskeyPrompt:
+        if request.method == "POST":  # Only the page's script can answer a prompt.
             raise
+        return Answer(Result.UNCONFIRMED)
+    except ClientError as error:
+        return Answer(_classify(error, order))
+    if response.payment.outcome != payment_pb2.OUTCOME_COMMITTED:
+        return Answer(Result.DECLINED, PaymentView.from_proto(response.payment).reason)
+    if not (response.replayed or view.checkout.is_manual_capture):  # The response omits refunds and captures.
+        view.payment.CopyFrom(response.payment)
+    return Answer(Result.COMMITTED)
+
+
+def _classify(error: ClientError, order: pb.ApproveRequest) -> Result:
+    """Return the result of an approval that has failed. Raises the errors that `respond_with_error` shows."""
+    if isinstance(error, NotStarted):
+        return Result.NOT_STARTED
+    if isinstance(error, Rejected):
+        if PASSKEY_FIELD in dict(error.violations):
+            raise error
         if order.HasField("transfer") and isinstance(error, InvalidArgument):
             raise FormError(explain(error)) from None
-        return "rejected", None
-    except ClientError as error:
-        if error.may_have_moved:
-            return None, None
-        raise
-    is_complete = not (answer.replayed or view.checkout.is_manual_capture)  # It omits refunds and captures.
-    if is_complete and answer.payment.outcome == payment_pb2.OUTCOME_COMMITTED:
-        view.payment.CopyFrom(answer.payment)
-    return PaymentView.from_proto(answer.payment).reason, None
+        return Result.REJECTED
+    if error.may_have_moved:
+        return Result.UNKNOWN
+    raise error
 
 
 async def read_checkout(request: Request, console: Console, link: Link) -> pb.Checkout:
@@ -448,14 +457,14 @@ async def read_checkout(request: Request, console: Console, link: Link) -> pb.Ch
 
 def _page(
     request: Request,
-    state: str,
+    state: State,
     link: Link | None,
     checkout: pb.Checkout | None = None,
     code: int = 200,
     **context: object,
 ) -> Response:
     context |= {"state": state, "url": link.url if link else "", "checkout": checkout}
-    context |= {"is_transfer": link and link.payee, "is_in_console": link and link.prefix == SEND_PATH}
+    context |= {"is_transfer": link and link.is_transfer, "is_in_console": link and link.prefix == SEND_PATH}
     response = page(request, "approval.html.j2", code, code=code, **context)
     response.headers["Cross-Origin-Opener-Policy"] = "same-origin"  # an opener loses its handle on this window
     response.headers["X-Robots-Tag"] = "noindex, nofollow"

@@ -34,9 +34,14 @@ class Link(NamedTuple):
         return self.prefix + (self.secret or f"{self.payee}~{self.payment_id}")
 
     @property
+    def is_transfer(self) -> bool:
+        """Whether the payer enters the amount, as opposed to approving a payment request."""
+        return not self.secret
+
+    @property
     def transfer(self) -> DirectTransfer | None:
         """The transfer without its amount, or None for a payment request."""
-        return None if self.secret else DirectTransfer(payment_id=self.payment_id, payee_account=self.payee)
+        return DirectTransfer(payment_id=self.payment_id, payee_account=self.payee) if self.is_transfer else None
 
     def after_decline(self) -> "Link":
         """Return the link for another try at a transfer. It is the same in every tab, so only one of them pays."""
