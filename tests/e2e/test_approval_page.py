@@ -196,7 +196,7 @@ def test_no_other_page_can_frame_it_approve_or_log_a_browser_in(cluster, shop, s
                 button(page, "Win").click()
                 expect_heading(page, "Request refused")
         page.goto(request.url)
-        expect(page.get_by_role("main")).to_contain_text("Logged in as alice")
+        expect(page.get_by_role("main")).to_contain_text("Not alice?")
     assert shop.payment_request(request.request_id).status == "open"
 
 
@@ -269,7 +269,7 @@ def test_the_approval_pages_token_opens_nothing_else(cluster, shop, is_approval_
     path, config = path_of(ask(shop)), load_config(cluster.folder / "cluster.yaml")
     with httpx.Client(base_url=cluster.console_url, trust_env=False, timeout=DEADLINE_S) as client:
         client.post(f"{path if is_approval_page else ''}/login", data={"user": "alice", "password": "alice123"})
-        assert "Logged in as" in client.get(path).text
+        assert 'data-state="form"' in client.get(path).text
         [value] = (value for name, value in client.cookies.items() if name.startswith("checkout-"))
     # Not even the console's own certificate gets more out of the token, here through the HTTP API.
     tls = ssl.create_default_context(cafile=config.folder.ca_certificate)

@@ -53,6 +53,10 @@ def assert_shows_code(page, link):
     assert f'd="{modules}"' in segno.make_qr(link).svg_inline(omitsize=True, light="#fff", border=3)
 
 
+def read_minor(element):
+    return int(re.sub(r"\D", "", element.inner_text()))
+
+
 def assert_received(stall, member, amount):
     """Require that the stall sees the member's payment, and can start the next sale, without scrolling."""
     newest = stall.locator(".received li").first
@@ -81,8 +85,10 @@ def test_a_member_scans_the_printed_code_and_the_stall_sees_the_same_reference(c
     member.keyboard.press("Enter")
     expect(confirm := button(member, "Bezahlen")).to_be_in_viewport()
     check_step(member, "05-member-confirmation")
+    before_minor = read_minor(member.locator(".account:has(:checked) .balance"))
     confirm.click()
     assert_received(stall, member, "3,50 €")
+    assert read_minor(member.locator(".balance")) == before_minor - 350
     check_step(member, "06-member-receipt")
     check_step(stall, "07-stall-paid")
     assert_accessible(stall)

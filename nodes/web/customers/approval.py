@@ -83,6 +83,7 @@ _OPEN = pb.PAYMENT_REQUEST_STATUS_OPEN
 _RETRIES_FOLLOWED_MAX = 20
 _TIMEOUT_S = 5.0
 """How long to wait for the gateway before showing the payer a page that explains the delay."""
+_BALANCE_TIMEOUT_S = 2.0
 _NO_FRESH_LOGIN = N_("your bank's login cannot confirm recurring payments: ask the bank, or use another account")
 _LONG_POLL_S = 25.0
 """Shorter than the timeout in approval.js, and than the usual timeouts of reverse proxies."""
@@ -371,7 +372,10 @@ async def _show_state(
         case State.RECEIPT:
             if link.is_transfer:
                 checkout.amount_minor, checkout.description = payment.amount_minor, payment.memo
-            return _page(request, state, link, checkout, payee=view.payee, payment=payment, is_new=bool(order))
+            # A shop's customer leaves the page within seconds, so the call would be wasted.
+            balance_minor = None if checkout.return_url else await _read_balance(console, session, payment)
+            details = {"payee": view.payee, "payment": payment, "balance_minor": balance_minor}
+            return _page(request, state, link, checkout, 200, is_new=bool(order), **details)
         case State.LOGIN:  # a new login, so that no attempt has to keep a password
             error = _(_NO_FRESH_LOGIN) if view.cannot_authenticate_afresh else ""
             return await show_login(request, console, link, error=error, user=session.user)
@@ -392,9 +396,19 @@ async def _show_state(
             return _page(request, state, link, checkout)
 
 
-async def _read_funds(console: Console, session: Session) -> Balances:
+async def _read_funds(console: Console, session: Session, timeout_s: float | None = None) -> Balances:
     query = payment_pb2.GetBalanceRequest()
-    return Balances.from_proto(await session.call(console, lambda gateway: gateway.payments.GetBalance, query))
+    response = await session.call(console, lambda gateway: gateway.payments.GetBalance, query, timeout_s)
+    return Balances.from_proto(response)
+
+
+async def _read_balance(console: Console, session: Session, payment: payment_pb2.Payment) -> int | None:
+    """Return what is available in the account that has paid, or None. No failure may hide a receipt."""
+    with suppress(ClientError):
+        for balance in (await _read_funds(console, session, _BALANCE_TIMEOUT_S)).balances:
+            if balance.account == payment.payer_account:
+                return balance.available_minor
+    return None
 
 
 def _choose_account(funds: Balances, checkout: pb.Checkout, amount_minor: int) -> str:
