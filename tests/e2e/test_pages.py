@@ -213,7 +213,7 @@ ACCESS = {
     "(GET|HEAD|POST) /activate(/password|/passkey)?": PUBLIC,
     "(GET|HEAD|POST) /login|POST /login/passkey|GET /login/{provider}(/callback)?": PUBLIC,
     "(GET|HEAD) /(pay|send)/{link}(/status|/qr.svg)?|POST /(pay|send)/{link}/(login|passkey)": PUBLIC,
-    "GET /to/{account}": PUBLIC,
+    "GET /to/{account}|GET /manifest.webmanifest": PUBLIC,
     "POST /(pay|send)/{link}": CUSTOMER,
     "(GET|POST) /(pay|send)/{link}/(activity|logout)": CUSTOMER | STAFF,
     "POST /security/mandates/.*": CUSTOMER,
@@ -1317,6 +1317,18 @@ def test_the_wallet_names_its_owner_and_each_party_that_was_paid_and_marks_only_
     assert "HDFC" in outage.texts(".notice")[0]
     for path in ("/account/requests", "/account/webhooks"):
         assert not visit("alice").get(path).select(POST_FORMS)
+
+
+def test_the_wallet_links_a_manifest_and_icons_that_load_without_a_login(cluster, visit):
+    wallet = visit("alice").get("/account")
+    with httpx.Client(base_url=cluster.customers_url) as phone:
+        app = phone.get(wallet.attribute("[rel=manifest]", "href")).json()
+        assert (app["start_url"], app["display"]) == ("/account", "standalone")
+        assert app["name"] == cluster.config.operator_name
+        for url in (wallet.attribute("[rel=apple-touch-icon]", "href"), *(icon["src"] for icon in app["icons"])):
+            image = phone.get(url)
+            assert (image.headers["content-type"], image.content[:4]) == ("image/png", b"\x89PNG")
+    assert not visit("eve").get("/account", user="alice").select("[rel=manifest]")
 
 
 def test_the_history_the_statement_and_the_export_list_each_payment_once(cluster, visit, newcomer, monkeypatch):

@@ -17,6 +17,7 @@ from nodes.web.customers import (
     approval,
     checkout,
     login,
+    manifest,
     oidc,
     passkeys,
     payment,
@@ -70,6 +71,7 @@ CUSTOMER_SCREENS = Screens(
             till,
             tills,
             payment,
+            manifest,
         )
     ],
 )
