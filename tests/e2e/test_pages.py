@@ -1291,15 +1291,15 @@ def test_a_customer_sees_nothing_of_another_but_an_auditor_does(cluster, visit):
         assert bool(re.search("localhost|process|epoch|/settlement|explain", page.text)) == (user == "eve")
 
 
-def test_the_wallet_names_its_owner_and_each_party_that_was_paid_and_marks_only_merchants(cluster, visit):
+def test_the_wallet_names_its_owner_and_marks_merchants_but_names_a_person_only_if_paid(cluster, visit):
     anna = add_user(cluster, "ROLE_CUSTOMER", accounts=[{"bank": "HDFC"}], display_name="Dr. Anna Schmidt")
     wait_until(lambda: not find_user(cluster, anna).accounts[0].is_pending, "the account")
     for payee in ("shop@HDFC", f"{anna}@HDFC"):
         for amount in ("1", "9999999"):
             cluster.alice.pay("alice@HDFC", payee, amount, "INR", memo="Example Shop")
     page = visit("alice").get("/account")
-    assert page.texts(".title a")[:4] == [f"{anna}@HDFC", "Anna S.", "shop@HDFC", "Example Shop"]
-    assert [bool(row.cssselect(".merchant")) for row in page.select("tr")[:4]] == [False, False, False, True]
+    assert page.texts(".title a")[:4] == [f"{anna}@HDFC", "Anna S.", "Example Shop", "Example Shop"]
+    assert [bool(row.cssselect(".merchant")) for row in page.select("tr")[:4]] == [False, False, True, True]
     assert "Schmidt" not in page.text
     cluster.shop.pay("shop@HDFC", f"{anna}@HDFC", "1", "INR")
     page = log_in(cluster, anna).get("/account")

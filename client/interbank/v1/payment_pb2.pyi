@@ -2041,8 +2041,7 @@ class ListPaymentsResponse(google.protobuf.message.Message):
     @property
     def merchant_names(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
         """Maps the transaction ID of each transaction on this page to the current registered name of the merchant that
-        is the other party. It is set only if the request sets `include_merchant_names`. A
-        declined payment is included only if it was for a payment request or under a mandate.
+        is the other party. It is set only if the request sets `include_merchant_names`.
         """
 
     @property

@@ -93,11 +93,9 @@ async def find_merchant_names(
 ) -> dict[str, str]:
     """Map each transaction ID to the registered name of ``user``'s counterparty, if that is a merchant.
 
-    A plain payment that was not committed is omitted. Otherwise, anyone could discover the merchants' names at no
-    cost by sending payments that are declined.
+    The outcome does not matter, because a payee lookup reveals a merchant's name without any limit.
     """
-    named = [it for it in records if it.transaction.reference or (isinstance(it, Decision) and it.is_committed)]
-    parties = await _load_counterparties(store, named, user)
+    parties = await _load_counterparties(store, records, user)
     return {transaction_id: party.merchant.name for transaction_id, party in parties.items() if party.merchant}
 
 

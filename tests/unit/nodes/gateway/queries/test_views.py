@@ -60,11 +60,12 @@ async def test_an_authorization_shows_how_it_ended_and_a_declined_one_has_no_sta
 
 
 @pytest.mark.slow
-async def test_a_history_names_the_merchant_of_a_purchase_a_refund_and_a_top_up(services):
+async def test_a_history_names_the_merchant_of_a_purchase_a_refund_a_top_up_and_a_decline(services):
     bought = await services.order("alice", "Pay", **payment())
     refund = await services.order("bob", "Refund", original_id=bought.transaction_id)
     top_up = await services.order("bob", "Pay", **payment("bob", "alice"))
     await services.gateway.change("alice", limits={"per_payment_minor": 1})
-    assert (await services.order("alice", "Pay", **payment())).reason
+    declined = await services.order("alice", "Pay", **payment())
+    assert declined.reason
     page = await services.call("alice", "ListPayments", include_merchant_names=True)
-    assert page.merchant_names == {each.transaction_id: "Shop" for each in (bought, refund, top_up)}
+    assert page.merchant_names == {each.transaction_id: "Shop" for each in (bought, refund, top_up, declined)}
