@@ -735,7 +735,7 @@ def test_a_flood_of_wrong_passwords_from_its_address_does_not_stop_a_returning_b
     login = member.get(link).form(user=newcomer.upper(), password=password)
     assert state(login.submit().follow().form().submit().follow()) == "receipt"
     flood()
-    assert member.post("/login", user=newcomer, password=password).status == 303
+    assert member.post("/login", user=f"{newcomer}@ICICI", password=password).status == 303
     flood()
     form = member.get("/account/api-keys").form(name="key", scope=["read"], days=7, password=password)
     assert form.submit().texts(".secret")
@@ -744,6 +744,13 @@ def test_a_flood_of_wrong_passwords_from_its_address_does_not_stop_a_returning_b
 def test_both_login_forms_accept_a_name_as_a_phone_types_it(cluster):
     for at in ("", ask(cluster)[1]):
         assert log_in(cluster, "Alice ", "alice123", at)
+
+
+def test_both_login_forms_accept_an_account_and_ignore_its_bank(cluster):
+    for at in ("", ask(cluster)[1]):
+        assert log_in(cluster, "alice@HDFC", "alice123", at)
+        assert log_in(cluster, "Alice@nowhere", "alice123", at)
+        assert not log_in(cluster, "alice@HDFC", "wrong", at)
 
 
 def test_pages_for_customers_treat_an_operators_password_as_wrong(cluster):

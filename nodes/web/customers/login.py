@@ -5,6 +5,7 @@ from typing import Annotated
 from fastapi import APIRouter, Form, Request, Response
 
 from interbank import ClientError, Rejected, Unauthenticated
+from interbank.names import split_account
 from interbank.v1.payment_pb2 import LoginRequest
 from nodes.web.customers import approval
 from nodes.web.customers.cookies import APPROVAL_PATH
@@ -31,7 +32,9 @@ async def log_in(request: Request, console: CurrentConsole, user: _Field = "", p
     """
     link = parse_link(request.url.path) if request.path_params else None
     target = link.url if link else request.query_params.get("next", "")
-    login = LoginRequest(user=user, password=password, payment_link=link.secret if link else "")
+    # The bank of an account is ignored, so the response cannot reveal where a user has accounts.
+    name, _bank = split_account(user) or (user, "")
+    login = LoginRequest(user=name, password=password, payment_link=link.secret if link else "")
     try:
         return await start_session(request, console, login, redirect(allowed_target(target)))
     except ClientError as error:
