@@ -71,6 +71,11 @@ class ConsoleOptions(WebOptions):
         )
         return *gateways, *self.listed_processes
 
+    @property
+    def bank_suffix(self) -> str:
+        """The end of an account that customers neither see nor type: ``@BANK`` with one bank, or else ""."""
+        return f"@{self.banks[0]}" if len(self.banks) == 1 else ""
+
     def account_link(self, user: str, bank: str) -> str:
         """Return the permanent URL at which anybody can pay the account ``user@bank``."""
         return self.link(f"/to/{quote(user)}@{bank}")

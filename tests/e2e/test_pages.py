@@ -1003,6 +1003,15 @@ def test_the_refund_form_offers_what_was_captured_less_what_was_refunded(cluster
     assert shlex.split(shlex.split(command)[-1])[:5] == ["refund", captured, "0.50", "memo", "cold"]
 
 
+def test_a_recipient_needs_no_bank_only_if_the_cluster_has_one_bank(cluster, visit, monkeypatch):
+    alice = visit("alice")
+    assert alice.get("/send", payee="bob").status == 400
+    monkeypatch.setitem(vars(cluster.options), "banks", ("HDFC",))
+    for typed, account in ("Bob", "bob@HDFC"), ("bob@HDFC", "bob@HDFC"), ("bob@ICICI", "bob@ICICI"):
+        assert alice.get("/send", payee=typed).location.startswith(f"/send/{account}~")
+    assert [alice.get("/send", payee=typed).status for typed in ("", HOSTILE)] == [200, 400]
+
+
 def test_declined_transfers_reveal_no_more_accounts_than_lookups_do(cluster, newcomer):
     payer, payees = log_in(cluster, newcomer), [*(f"m{number}@HDFC" for number in range(17)), "bob@HDFC"]
     pages = [payer.post(f"/send/{payee}~{uuid4()}", bank="ICICI", amount="999") for payee in payees]

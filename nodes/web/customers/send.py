@@ -18,9 +18,9 @@ router = APIRouter()
 
 
 @router.get("/send", dependencies=[requires_role_for("CheckoutService/Approve")])
-async def ask_for_recipient(request: Request, payee: str = "") -> Response:
+async def ask_for_recipient(request: Request, console: CurrentConsole, payee: str = "") -> Response:
     """Ask for the recipient's account, and lead to the approval page once it is well-formed."""
-    if link := _new_link(payee):
+    if link := _new_link(payee if "@" in payee else payee + console.config.bank_suffix):
         return redirect(link.url)
     return page(request, "send.html.j2", 400 if payee else 200, payee=payee)
 
