@@ -1347,6 +1347,15 @@ def test_the_wallet_links_a_manifest_and_icons_that_load_without_a_login(cluster
     assert not visit("eve").get("/account", user="alice").select("[rel=manifest]")
 
 
+def test_the_wallet_leads_back_to_the_till_only_on_a_paired_phone(cluster, trader):
+    name, _, stall = trader
+    phone = log_in(cluster, "bob")
+    assert not phone.get("/account").select("[href='/till']")
+    phone.post("/till/pair", token=pairing_code(name, stall), is_confirmed="true")
+    phone.get("/account").follow("[href='/till']").form("/till/leave").submit()
+    assert not phone.get("/account").select("[href='/till']")
+
+
 def test_the_history_the_statement_and_the_export_list_each_payment_once(cluster, visit, newcomer, monkeypatch):
     account, memos, owner = f"{newcomer}@ICICI", [f"={number}" for number in range(26)], log_in(cluster, newcomer)
     for memo in memos:

@@ -44,6 +44,8 @@ from interbank.v1 import payment_pb2 as pb
 from nodes.common.clock import clock
 from nodes.http_server.statements import download, read_parts
 from nodes.web.customers.amounts import read_amount
+from nodes.web.customers.cookie_jar import get_cookie
+from nodes.web.customers.cookies import till_cookie_name
 from nodes.web.customers.pages import live, page, receipt, redirect, render
 from nodes.web.customers.problems import localize
 from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
@@ -104,7 +106,8 @@ async def account(
     if session.role == "auditor" and not search.user:
         return redirect("/accounts")
     activity = await _read_activity(console, session, search)
-    return page(request, "account.html.j2", **activity)
+    is_till = bool(get_cookie(request, till_cookie_name(console.server.tls)))
+    return page(request, "account.html.j2", is_till=is_till, **activity)
 
 
 @router.get("/live")

@@ -1,6 +1,6 @@
 """The pages of a phone that is paired as a stall's till.
 
-The phone keeps the till's API key in a cookie of its own, which only these pages read. Pairing therefore neither
+The phone keeps the till's API key in a cookie of its own, which only these pages use. Pairing therefore neither
 uses nor changes a login in the same browser. The cookie needs no signature, because the gateway checks the key
 whenever a page reads anything, and it therefore outlasts the console's certificate.
 
