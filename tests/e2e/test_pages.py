@@ -1356,6 +1356,34 @@ def test_the_wallet_leads_back_to_the_till_only_on_a_paired_phone(cluster, trade
     assert not phone.get("/account").select("[href='/till']")
 
 
+def test_the_wallet_offers_mandates_and_filters_only_once_there_is_something_to_list(cluster, newcomer):
+    member, entries = log_in(cluster, newcomer), "[href='/account/mandates'], [popovertarget=filters]"
+    assert not member.get("/account").select(entries)
+    with cluster.gateway.intercepting("checkout.ListMandates", error=NotStarted("the gateway is unavailable")):
+        assert member.get("/account").select("[href='/account/mandates']")
+    grant(cluster, newcomer)
+    cluster.alice.pay("alice@ICICI", f"{newcomer}@ICICI", "1", "INR")
+    assert len(member.get("/account").select(entries)) == 2
+
+
+def test_the_wallet_does_not_name_the_only_bank_of_a_cluster(cluster, newcomer, monkeypatch):
+    member = log_in(cluster, newcomer)
+    cluster.alice.pay("alice@ICICI", f"{newcomer}@ICICI", "1", "INR")
+    assert member.get("/account").texts(".own-code") == [f"{newcomer}@ICICI"]
+    monkeypatch.setitem(vars(cluster.options), "banks", ("ICICI",))
+    assert member.get("/account").texts(".own-code") == [newcomer]
+
+    def lose_bank(response):
+        del response.balances[:]
+        response.unavailable_banks.append("ICICI")
+
+    with cluster.gateway.intercepting("payments.GetBalance", edit=lose_bank):
+        outage = member.get("/account")
+    assert outage.select(".notice")
+    assert "ICICI" not in outage.texts("main")[0]
+    assert member.get("/account/receive").texts("h2")[0] == newcomer
+
+
 def test_the_history_the_statement_and_the_export_list_each_payment_once(cluster, visit, newcomer, monkeypatch):
     account, memos, owner = f"{newcomer}@ICICI", [f"={number}" for number in range(26)], log_in(cluster, newcomer)
     for memo in memos:
@@ -1490,10 +1518,6 @@ def test_a_merchant_creates_one_request_with_the_terms_in_the_form(cluster, visi
 
 
 def test_a_merchant_finds_an_order_and_only_the_merchant_sees_its_metadata(cluster, visit):
-    def read_totals():
-        return [int(re.sub(r"\D", "", text)) for text in visit("shop").get("/account/sales").texts("strong")]
-
-    _, earlier_refunds, earlier_paid_out, *_ = read_totals()
     request, _ = ask(cluster, end_to_end_id="A-1042", idempotency_key="cart 7/b", metadata={"SECRET": HOSTILE})
     paid, shop = cluster.alice.approve(request.url, "alice@ICICI").transaction_id, visit("shop")
     refund = cluster.shop.refund(paid, "0.20", "INR", idempotency_key="return-1").transaction_id
@@ -1504,10 +1528,24 @@ def test_a_merchant_finds_an_order_and_only_the_merchant_sees_its_metadata(clust
     assert ["SECRET" in visit(user).get(f"/payments/{paid}").text for user in ("shop", "alice")] == [True, False]
     assert visit("alice").get(f"/payments/{paid}").texts(".order strong bdi") == ["Example Shop"]
     assert shop.get(f"/payments/{paid}").follow(f".facts [href$='{refund}']").select(f"[href$='{paid}']")
-    cluster.shop.pay("shop@HDFC", "alice@ICICI", "0.70", "INR")
-    sales, refunds, paid_out, *returned, net = read_totals()
-    assert (refunds, paid_out) == (earlier_refunds + 20, earlier_paid_out + 70)
-    assert net == abs(sales - refunds - paid_out + sum(returned))
+
+
+def test_a_merchant_sees_only_the_totals_of_what_has_happened_today(cluster, trader):
+    name, client, stall = trader
+
+    def read_totals():
+        return stall.get("/account/sales").texts("strong")
+
+    assert read_totals() == []
+    with cluster.gateway.intercepting("feed.GetDailySales", error=NotStarted("the gateway is unavailable")):
+        assert read_totals() == ["…"]
+    sale = cluster.alice.pay("alice@ICICI", f"{name}@HDFC", "2.50", "INR")
+    assert read_totals() == ["₹2.50"]
+    client.refund(sale.transaction_id, "0.20", "INR")
+    top_up = client.pay(f"{name}@HDFC", "alice@ICICI", "0.70", "INR")
+    assert read_totals() == ["₹2.50", "₹0.20", "₹0.70", "₹1.60"]
+    cluster.alice.refund(top_up.transaction_id, "0.10", "INR")
+    assert read_totals()[3:] == ["₹0.10", "₹1.70"]
 
 
 @pytest.mark.parametrize(("user", "path"), [("alice", "/account/api-keys"), ("dave", "/users/alice")])

@@ -39,7 +39,7 @@ from interbank.models import (
     lookup_request,
     new_payment_id,
 )
-from interbank.v1 import feed_pb2
+from interbank.v1 import checkout_pb2, feed_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.clock import clock
 from nodes.http_server.statements import download, read_parts
@@ -107,7 +107,15 @@ async def account(
         return redirect("/accounts")
     activity = await _read_activity(console, session, search)
     is_till = bool(get_cookie(request, till_cookie_name(console.server.tls)))
-    return page(request, "account.html.j2", is_till=is_till, **activity)
+    has_mandates = session.role == "customer" and await _may_have_mandates(console, session)
+    return page(request, "account.html.j2", is_till=is_till, has_mandates=has_mandates, **activity)
+
+
+async def _may_have_mandates(console: Console, session: Session) -> bool:
+    with suppress(Unavailable, OutcomeUnknown, ResourceExhausted):
+        query = checkout_pb2.ListMandatesRequest(page_size=1)
+        return bool((await session.call(console, lambda gateway: gateway.checkout.ListMandates, query)).mandates)
+    return True
 
 
 @router.get("/live")
