@@ -210,6 +210,11 @@ class Transaction(Record, frozen=True):
     """The text from which the payment ID was derived, if the initiator sent that text."""
     api_key_id: str = ""
     """The ID of the API key that ordered a payment or an authorization. A retry may use other credentials."""
+    till_id: str = ""
+    """The API key ID of the till that ordered a payment request or a refund. Only the till's owner may see it.
+
+    An approval inherits the till of its request. Banks do not store it, so a recovery from their ledgers loses it.
+    """
 
     @property
     def initiator(self) -> str:

@@ -59,6 +59,7 @@ def approval_of(request: Transaction, payment_id: bytes, account: tuple[str, str
         Transaction(payment_id, *account, *payee, *amount, request.memo, _approval_kind(request), request.key),
         end_to_end_id=request.end_to_end_id,
         mandate_terms=started_at(request.mandate_terms, now_us) if request.mandate_terms else None,
+        till_id=request.till_id,
     )
     if approval.kind is not Kind.AUTHORIZATION:
         return approval
@@ -76,6 +77,7 @@ def request_paid_by(approval: Transaction, secret: bytes) -> Transaction:
         Transaction(approval.original_id, *account, *account, *amount, approval.memo, Kind.REQUEST),
         mandate_terms=without_start(approval).mandate_terms,
         request_terms=RequestTerms(secret, is_manual_capture=approval.kind is Kind.AUTHORIZATION),
+        till_id=approval.till_id,
     )
 
 

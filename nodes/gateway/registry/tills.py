@@ -67,4 +67,5 @@ def restrict_request(
         raise PermissionDenied(f"a till can only ask for an amount: omit {', '.join(others)}")
     if request.duration_s > REQUEST_DEFAULT_S:
         raise PermissionDenied(f"a till's request must expire within {REQUEST_DEFAULT_S} seconds")
-    return replace(request, payment_id=sale_id(principal.api_key_id, request.payment_id))
+    till_id = principal.api_key_id
+    return replace(request, payment_id=sale_id(till_id, request.payment_id), till_id=till_id)
