@@ -505,21 +505,77 @@ Global___Movement: typing_extensions.TypeAlias = Movement
 
 @typing.final
 class GetDailySalesRequest(google.protobuf.message.Message):
-    """The request message of `GetDailySales`. It has no fields."""
+    """The request message of `GetDailySales`. If neither time is set, the period is the current day."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    START_TIME_FIELD_NUMBER: builtins.int
+    END_TIME_FIELD_NUMBER: builtins.int
+    @property
+    def start_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """The start of the period, inclusive."""
+
+    @property
+    def end_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """The end of the period, exclusive. It requires `start_time`. If only the start is set, the period has no end."""
+
     def __init__(
         self,
+        *,
+        start_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        end_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
+    def HasField(self, field_name: typing.Literal["end_time", b"end_time", "start_time", b"start_time"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["end_time", b"end_time", "start_time", b"start_time"]) -> None: ...
 
 Global___GetDailySalesRequest: typing_extensions.TypeAlias = GetDailySalesRequest
 
 @typing.final
 class GetDailySalesResponse(google.protobuf.message.Message):
-    """The user's sales and refunds for the current day. Transactions between the user's own accounts are not counted."""
+    """The user's sales and refunds in a period. Transactions between the user's own accounts are not counted."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class Takings(google.protobuf.message.Message):
+        """The sales and refunds of one till."""
+
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        TILL_ID_FIELD_NUMBER: builtins.int
+        TILL_NAME_FIELD_NUMBER: builtins.int
+        PAIRED_AT_FIELD_NUMBER: builtins.int
+        SALES_FIELD_NUMBER: builtins.int
+        REFUNDS_FIELD_NUMBER: builtins.int
+        till_id: builtins.str
+        """The ID of the till's API key."""
+        till_name: builtins.str
+        """The name that the owner gave the till, even if it has been unpaired. Two tills can have the same name. It is
+        empty if a recovery has lost the record of the till.
+        """
+        @property
+        def paired_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+            """When the till was paired. It is set whenever `till_name` is."""
+
+        @property
+        def sales(self) -> Global___GetDailySalesResponse.Total:
+            """The payments of the requests that the till created."""
+
+        @property
+        def refunds(self) -> Global___GetDailySalesResponse.Total:
+            """The refunds of the till's sales, regardless of who ordered the refund."""
+
+        def __init__(
+            self,
+            *,
+            till_id: builtins.str = ...,
+            till_name: builtins.str = ...,
+            paired_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+            sales: Global___GetDailySalesResponse.Total | None = ...,
+            refunds: Global___GetDailySalesResponse.Total | None = ...,
+        ) -> None: ...
+        def HasField(self, field_name: typing.Literal["paired_at", b"paired_at", "refunds", b"refunds", "sales", b"sales"]) -> builtins.bool: ...
+        def ClearField(self, field_name: typing.Literal["paired_at", b"paired_at", "refunds", b"refunds", "sales", b"sales", "till_id", b"till_id", "till_name", b"till_name"]) -> None: ...
 
     @typing.final
     class Total(google.protobuf.message.Message):
@@ -532,8 +588,8 @@ class GetDailySalesResponse(google.protobuf.message.Message):
         count: builtins.int
         """The number of transactions."""
         amount_minor: builtins.str
-        """The total amount of the transactions, in minor units (paise for INR). It is a decimal string without a sign,
-        because the total can exceed 64 bits.
+        """The total amount of the transactions, in minor units (paise for INR). It is a decimal string, because the
+        total can exceed 64 bits. Only `WatchTillResponse.shift` can be negative.
         """
         def __init__(
             self,
@@ -548,23 +604,30 @@ class GetDailySalesResponse(google.protobuf.message.Message):
     REFUNDS_FIELD_NUMBER: builtins.int
     PAID_OUT_FIELD_NUMBER: builtins.int
     RETURNED_FIELD_NUMBER: builtins.int
+    TAKINGS_FIELD_NUMBER: builtins.int
     date: builtins.str
-    """The current day in the cluster's time zone, written as `2026-04-01`."""
+    """The day on which the period starts, in the cluster's time zone, written as `2026-04-01`."""
     @property
     def sales(self) -> Global___GetDailySalesResponse.Total:
-        """The committed payments, captures and charges that the user received on this day."""
+        """The committed payments, captures and charges that the user received in the period."""
 
     @property
     def refunds(self) -> Global___GetDailySalesResponse.Total:
-        """The committed refunds that the user made on this day, including refunds of payments from earlier days."""
+        """The committed refunds that the user made in the period, including refunds of earlier payments."""
 
     @property
     def paid_out(self) -> Global___GetDailySalesResponse.Total:
-        """The committed payments, captures and charges that the user paid on this day, such as a cashier's top-ups."""
+        """The committed payments, captures and charges that the user paid in the period, such as a cashier's top-ups."""
 
     @property
     def returned(self) -> Global___GetDailySalesResponse.Total:
-        """The committed refunds that the user received on this day, including refunds of payments from earlier days."""
+        """The committed refunds that the user received in the period, including refunds of earlier payments."""
+
+    @property
+    def takings(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___GetDailySalesResponse.Takings]:
+        """Divides `sales` and `refunds` among the tills, in the order of their names. Whatever belongs to no till is in a
+        last entry without a `till_id`. An entry that would have neither a sale nor a refund is omitted.
+        """
 
     def __init__(
         self,
@@ -574,9 +637,10 @@ class GetDailySalesResponse(google.protobuf.message.Message):
         refunds: Global___GetDailySalesResponse.Total | None = ...,
         paid_out: Global___GetDailySalesResponse.Total | None = ...,
         returned: Global___GetDailySalesResponse.Total | None = ...,
+        takings: collections.abc.Iterable[Global___GetDailySalesResponse.Takings] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["paid_out", b"paid_out", "refunds", b"refunds", "returned", b"returned", "sales", b"sales"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["date", b"date", "paid_out", b"paid_out", "refunds", b"refunds", "returned", b"returned", "sales", b"sales"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["date", b"date", "paid_out", b"paid_out", "refunds", b"refunds", "returned", b"returned", "sales", b"sales", "takings", b"takings"]) -> None: ...
 
 Global___GetDailySalesResponse: typing_extensions.TypeAlias = GetDailySalesResponse
 
@@ -660,7 +724,9 @@ class WatchTillResponse(google.protobuf.message.Message):
 
     @property
     def shift(self) -> Global___GetDailySalesResponse.Total:
-        """All sales of the merchant during the shift, including those of other tills. Refunds are not subtracted."""
+        """The number of this till's sales during the shift, and their amount minus the refunds of this till's sales that
+        were made during the shift.
+        """
 
     @property
     def sale(self) -> interbank.v1.checkout_pb2.PaymentRequest:

@@ -125,10 +125,15 @@ class FeedServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetDailySales(self, request, context):
-        """Returns the totals of the calling user's sales and refunds for the current day in the cluster's time zone.
+        """Returns the totals of the calling user's sales and refunds in a period, overall and for each till. The default
+        period is the current day in the cluster's time zone.
 
-        The first call of the day, and the first call after the gateway restarts, reads all of that day's sales and
-        can be slow. If it exceeds its deadline, the next call continues where it stopped.
+        The first call for a period, and the first call after the gateway restarts, reads all of that period's sales
+        and can be slow. If it exceeds its deadline, the next call continues where it stopped.
+
+        Errors:
+        - `INVALID_ARGUMENT`: the period has an end but no start, does not end after its start, or is outside the years
+        1970 to 8999.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -230,10 +230,15 @@ class FeedServiceStub(typing.Generic[_FeedServiceListEventsType, _FeedServiceWat
     """
 
     GetDailySales: _FeedServiceGetDailySalesType
-    """Returns the totals of the calling user's sales and refunds for the current day in the cluster's time zone.
+    """Returns the totals of the calling user's sales and refunds in a period, overall and for each till. The default
+    period is the current day in the cluster's time zone.
 
-    The first call of the day, and the first call after the gateway restarts, reads all of that day's sales and
-    can be slow. If it exceeds its deadline, the next call continues where it stopped.
+    The first call for a period, and the first call after the gateway restarts, reads all of that period's sales
+    and can be slow. If it exceeds its deadline, the next call continues where it stopped.
+
+    Errors:
+    - `INVALID_ARGUMENT`: the period has an end but no start, does not end after its start, or is outside the years
+      1970 to 8999.
     """
 
     WatchTill: _FeedServiceWatchTillType
@@ -340,10 +345,15 @@ class FeedServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.feed_pb2.GetDailySalesRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.feed_pb2.GetDailySalesResponse, collections.abc.Awaitable[interbank.v1.feed_pb2.GetDailySalesResponse]]:
-        """Returns the totals of the calling user's sales and refunds for the current day in the cluster's time zone.
+        """Returns the totals of the calling user's sales and refunds in a period, overall and for each till. The default
+        period is the current day in the cluster's time zone.
 
-        The first call of the day, and the first call after the gateway restarts, reads all of that day's sales and
-        can be slow. If it exceeds its deadline, the next call continues where it stopped.
+        The first call for a period, and the first call after the gateway restarts, reads all of that period's sales
+        and can be slow. If it exceeds its deadline, the next call continues where it stopped.
+
+        Errors:
+        - `INVALID_ARGUMENT`: the period has an end but no start, does not end after its start, or is outside the years
+          1970 to 8999.
         """
 
     @abc.abstractmethod

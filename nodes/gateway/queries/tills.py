@@ -76,5 +76,5 @@ async def read_till(
     asked_us = request.shift_started_at.seconds * 1_000_000 + request.shift_started_at.nanos // 1000
     start_us = max(paired_at_us, min(asked_us, _YEAR_9000_US))
     view.shift_started_at.CopyFrom(timestamp_to_proto(start_us))
-    view.shift.CopyFrom(await sales.read_since(owner, start_us))
+    view.shift.CopyFrom(await sales.read_shift(owner, till.api_key_id, start_us))
     return view

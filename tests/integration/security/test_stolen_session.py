@@ -406,7 +406,7 @@ def test_a_till_sees_only_what_its_stall_has_received_since_the_pairing(gateway,
     paid = gateway.ask(bob, "CheckoutService/Approve", **approval("bob", link)).payment
     view = gateway.ask(till, WATCH, shift_started_at={"seconds": 1})
     assert [each.transaction_id for each in view.payments] == [paid.transaction_id]
-    assert (view.shift.count, view.shift.amount_minor, "private" in str(view)) == (1, "5", False)
+    assert (view.shift.count, view.shift.amount_minor, "private" in str(view)) == (0, "0", False)
     assert not gateway.ask(till, WATCH, shift_started_at={"seconds": 2**62}).shift.count
 
 

@@ -303,7 +303,7 @@ async def test_daily_sales_are_exact_across_local_midnights_and_interrupted_call
         totals = None
         while totals is None:
             with suppress(TimeoutError):
-                totals = await daily.read(SHOP)
+                totals = await daily.read(SHOP, feed_pb2.GetDailySalesRequest())
         today = datetime.fromtimestamp(now_s, zone).date()
         assert (totals.date, figures_of(totals)) == (str(today), sum_sales(gateway.log, zone, today))
     assert totals.sales.count > 0 < totals.refunds.count
@@ -328,10 +328,10 @@ async def test_daily_sales_read_neither_earlier_days_nor_the_same_sale_twice(gat
     tables = gateway.store.search_tables
     monkeypatch.setattr(tables, "read_decisions", count_rows(tables.read_decisions))
     daily = sales.DailySales(gateway, UTC)
-    first = await daily.read(SHOP)
+    first = await daily.read(SHOP, feed_pb2.GetDailySalesRequest())
     assert 0 < first.sales.count <= len(rows) < 60
     rows.clear()
-    assert (await daily.read(SHOP), rows) == (first, [])
+    assert (await daily.read(SHOP, feed_pb2.GetDailySalesRequest()), rows) == (first, [])
 
 
 async def audit_errors(gateway):
