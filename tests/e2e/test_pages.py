@@ -1384,6 +1384,69 @@ def test_the_wallet_does_not_name_the_only_bank_of_a_cluster(cluster, newcomer, 
     assert member.get("/account/receive").texts("h2")[0] == newcomer
 
 
+def test_only_staff_see_the_only_bank_in_statements_and_payment_details(cluster, visit, newcomer, monkeypatch):
+    member = log_in(cluster, newcomer)
+    paid = cluster.alice.pay("alice@ICICI", f"{newcomer}@ICICI", "1", "INR").transaction_id
+    monkeypatch.setitem(vars(cluster.options), "banks", ("ICICI",))
+    shown = member.get("/account/statement").texts("main") + member.get(f"/payments/{paid}").texts(
+        "header, .order"
+    )
+    assert "ICICI" not in "".join(shown)
+    assert newcomer in shown[0]
+    assert f"{newcomer}@ICICI" in visit("eve").get("/account/statement", user=newcomer).texts("h2")
+
+
+def test_the_wallet_says_how_to_top_up_only_while_it_is_empty(cluster, newcomer):
+    member = log_in(cluster, newcomer)
+    assert not member.get("/account").select("#top-up")
+    open_transfer(member, "shop@HDFC").form(amount="100").submit()
+    assert member.get("/account").select("#top-up")
+
+
+def drawer(cashier):
+    [figure] = cashier.get("/account/desk").texts(".drawer strong")
+    assert cashier.get("/account/desk/drawer").texts("strong") == [figure]
+    return figure
+
+
+def test_the_drawer_holds_the_top_ups_less_reversals_and_payouts_since_the_cash_was_handed_in(
+    cluster, trader, newcomer
+):
+    name, client, cashier = trader
+    assert drawer(cashier) == "₹0.00"
+    wrong, _ = (client.pay(f"{name}@ICICI", f"{newcomer}@ICICI", amount, "INR") for amount in ("20", "10"))
+    assert drawer(cashier) == "₹30.00"
+    reversal = ReversePaymentRequest(payment_id=str(uuid4()), actor="dave", memo="wrong member")
+    reversal.original_id = wrong.transaction_id
+    cluster.admin.reverse_payment(reversal)
+    payout = cluster.alice.pay("alice@ICICI", f"{name}@ICICI", "4", "INR")
+    client.refund(payout.transaction_id, amount="1", currency="INR")
+    assert drawer(cashier) == "₹7.00"
+    cashier.get("/account").follow(".to-till").form("/account/desk/hand-in").submit()
+    client.pay(f"{name}@ICICI", f"{newcomer}@ICICI", "5", "INR")
+    assert drawer(cashier) == "₹5.00"
+    with cluster.gateway.intercepting("feed.GetDailySales", error=NotStarted("the gateway is unavailable")):
+        assert not re.search(r"\d", drawer(cashier))
+
+
+def test_the_drawer_survives_midnight_and_a_new_login(cluster, trader, newcomer, monkeypatch):
+    name, client, cashier = trader
+    client.pay(f"{name}@ICICI", f"{newcomer}@ICICI", "10", "INR")
+    assert drawer(cashier) == "₹10.00"
+    cashier.post("/logout", csrf_token=cashier.csrf_token("/logout"))
+    assert not is_logged_in(cashier)
+    cashier.post("/login", user=name, password=f"{name}123")
+    tomorrow_s = datetime.now().timestamp() + 86_400
+    monkeypatch.setattr("nodes.web.customers.desk.clock", SimpleNamespace(now_s=lambda: tomorrow_s))
+    assert (drawer(cashier), drawer(log_in(cluster, name))) == ("₹10.00", "₹0.00")
+
+
+def test_the_cash_desk_accepts_the_link_that_a_barcode_scanner_types(cluster, trader):
+    scan = partial(trader[2].get, trader[2].get("/account/desk").attribute("form.send", "action"))
+    assert scan(payee=cluster.options.account_link("bob", "HDFC")).location.startswith("/send/bob@HDFC~")
+    assert scan(payee="https://elsewhere.example/to/bob@HDFC").status == 400
+
+
 def test_the_history_the_statement_and_the_export_list_each_payment_once(cluster, visit, newcomer, monkeypatch):
     account, memos, owner = f"{newcomer}@ICICI", [f"={number}" for number in range(26)], log_in(cluster, newcomer)
     for memo in memos:

@@ -46,6 +46,7 @@ from nodes.http_server.statements import download, read_parts
 from nodes.web.customers.amounts import read_amount
 from nodes.web.customers.cookie_jar import get_cookie
 from nodes.web.customers.cookies import till_cookie_name
+from nodes.web.customers.desk import is_desk
 from nodes.web.customers.pages import live, page, receipt, redirect, render
 from nodes.web.customers.problems import localize
 from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
@@ -108,7 +109,8 @@ async def account(
     activity = await _read_activity(console, session, search)
     is_till = bool(get_cookie(request, till_cookie_name(console.server.tls)))
     has_mandates = session.role == "customer" and await _may_have_mandates(console, session)
-    return page(request, "account.html.j2", is_till=is_till, has_mandates=has_mandates, **activity)
+    links = {"is_till": is_till, "is_desk": is_desk(request, session), "has_mandates": has_mandates}
+    return page(request, "account.html.j2", 200, **links, **activity)
 
 
 async def _may_have_mandates(console: Console, session: Session) -> bool:

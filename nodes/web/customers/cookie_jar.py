@@ -13,6 +13,8 @@ from fastapi import Request, Response
 
 _HOST_PREFIX = "__Host-"
 _FLOW_NAME = re.compile("[a-z]+-[0-9a-f]{16}")
+LIFETIME_S_MAX = 400 * 24 * 3600
+"""The longest lifetime that browsers allow."""
 FLOWS_MAX = 10
 """The maximum number of cookies for each kind of flow, such as logins in progress. The limit is needed because
 proxies reject a Cookie header larger than about 8 KiB."""

@@ -52,6 +52,15 @@ def _format_time(
     return formats.format_time(at.astimezone(ZoneInfo(context["config"].time_zone)), form)
 
 
+@jinja2.pass_context
+def _format_account(context: jinja2.runtime.Context, account: str) -> str:
+    """Format ``user@BANK``, or the bank's own ``@BANK``. Only staff see the name of a cluster's only bank."""
+    config, session = context["config"], context["session"]
+    if not config.bank_suffix or (session and session.role != "customer"):
+        return account.lstrip("@")
+    return account.removesuffix(config.bank_suffix).lstrip("@") or str(config.operator_name)
+
+
 def _to_qr_code(url: str) -> str:
     """Return a QR code as SVG, or nothing for a link that is only a path."""
     if not url.startswith("http"):
@@ -88,7 +97,8 @@ def load_templates(*packages: str) -> jinja2.Environment:
     templates.policies["ext.i18n.trimmed"] = True
     templates.install_gettext_callables(i18n._, i18n.ngettext, newstyle=True, pgettext=i18n.pgettext)  # type: ignore[attr-defined]
     templates.globals["language"] = lambda: i18n.language_tag(i18n.current_locale.get())
-    templates.filters.update(time=_format_time, reason=describe_decline, sentence=to_sentence)
+    templates.filters.update(time=_format_time, account=_format_account)
+    templates.filters.update(reason=describe_decline, sentence=to_sentence)
     templates.filters.update(view=PaymentView.from_proto, role=describe_role, enum=_enum_name)
     templates.filters.update(qr_code=_to_qr_code, public_qr_code=_to_public_qr_code)
     templates.filters.update(request_state=describe_request_state, transaction_id=transaction_id_from_key)

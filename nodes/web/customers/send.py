@@ -1,6 +1,7 @@
 """The two ways to the approval page of a new transfer: an account's printed code, and typing the recipient."""
 
 from contextlib import suppress
+from urllib.parse import unquote
 
 from fastapi import APIRouter, Request, Response
 
@@ -20,7 +21,8 @@ router = APIRouter()
 @router.get("/send", dependencies=[requires_role_for("CheckoutService/Approve")])
 async def ask_for_recipient(request: Request, console: CurrentConsole, payee: str = "") -> Response:
     """Ask for the recipient's account, and lead to the approval page once it is well-formed."""
-    if link := _new_link(payee if "@" in payee else payee + console.config.bank_suffix):
+    account = unquote(payee.removeprefix(console.config.link("/to/")))  # A barcode scanner types the whole link.
+    if link := _new_link(account if "@" in account else account + console.config.bank_suffix):
         return redirect(link.url)
     return page(request, "send.html.j2", 400 if payee else 200, payee=payee)
 

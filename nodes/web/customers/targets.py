@@ -14,6 +14,7 @@ PAGES = (
     "/",
     "/account",
     "/account/api-keys",
+    "/account/desk",
     "/account/mandates",
     "/account/mandates/{}",
     "/account/receive",
