@@ -1891,6 +1891,7 @@ class ListPaymentsRequest(google.protobuf.message.Message):
     FILTER_FIELD_NUMBER: builtins.int
     INCLUDE_MERCHANT_NAMES_FIELD_NUMBER: builtins.int
     INCLUDE_PERSON_NAMES_FIELD_NUMBER: builtins.int
+    SALE_SEARCH_FIELD_NUMBER: builtins.int
     page_size: builtins.int
     """The maximum number of transactions to return. The default is 20, and values above 500 are treated as 500."""
     page_token: builtins.str
@@ -1903,6 +1904,12 @@ class ListPaymentsRequest(google.protobuf.message.Message):
     """If true, the response includes `merchant_names`."""
     include_person_names: builtins.bool
     """If true, the response includes `person_names`. Only the web console may set it."""
+    sale_search: builtins.str
+    """Selects the committed payments and authorizations that the user has received, by the six digits on their
+    receipt (`664-846`) or by a part of the payer's name. That name is the entry in `merchant_names` or
+    `person_names`, or else the payer's account. At most 100 characters. Only the web console may set it, and it
+    must be repeated with each page token.
+    """
     @property
     def filter(self) -> Global___PaymentFilter:
         """The conditions that the transactions must meet. Optional. The page token stores the filter, so you can omit it
@@ -1918,9 +1925,10 @@ class ListPaymentsRequest(google.protobuf.message.Message):
         filter: Global___PaymentFilter | None = ...,
         include_merchant_names: builtins.bool = ...,
         include_person_names: builtins.bool = ...,
+        sale_search: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["filter", b"filter"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["filter", b"filter", "include_merchant_names", b"include_merchant_names", "include_person_names", b"include_person_names", "page_size", b"page_size", "page_token", b"page_token", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["filter", b"filter", "include_merchant_names", b"include_merchant_names", "include_person_names", b"include_person_names", "page_size", b"page_size", "page_token", b"page_token", "sale_search", b"sale_search", "user", b"user"]) -> None: ...
 
 Global___ListPaymentsRequest: typing_extensions.TypeAlias = ListPaymentsRequest
 
@@ -2031,8 +2039,8 @@ class ListPaymentsResponse(google.protobuf.message.Message):
     """The value to pass as `page_token` to request the next page. It is empty on the last page.
 
     Normally, every page except the last is full. However, if the filter sets two or more of `counterparty`,
-    `end_to_end_id`, `request_id` and `mandate_id`, each call examines at most 2,500 transactions. A page can then
-    be short or empty even though more pages follow.
+    `end_to_end_id`, `request_id` and `mandate_id`, or if `sale_search` is set, each call examines at most 2,500
+    transactions. A page can then be short or empty even though more pages follow.
     """
     @property
     def payments(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Payment]:

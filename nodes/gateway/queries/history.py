@@ -2,8 +2,8 @@
 
 A list is read from the search index (`nodes.storage.search`). The index can filter by kind, outcome, time and one
 other condition. The service then applies all conditions to the decisions that the index returns. Only a list with
-two or more other conditions can therefore examine many decisions that do not match. A page of such a list ends
-after `_EXAMINED_MAX` decisions have been examined, even if it is not full.
+two or more other conditions, or a search for a sale, can therefore examine many decisions that do not match. A
+page of such a list ends after `_EXAMINED_MAX` decisions have been examined, even if it is not full.
 """
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
@@ -31,6 +31,7 @@ from nodes.gateway.batch import ReadState
 from nodes.gateway.codecs.checkout import parse_mandate_id
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.lookup import not_found, parse_id
+from nodes.gateway.queries.sale_search import choose_sales, restrict_to_sales
 from nodes.gateway.queries.views import describe_payments, find_merchant_names, find_person_names
 from nodes.rpc.errors import RpcError, invalid_fields
 from nodes.storage.interface import GatewayStore
@@ -66,9 +67,13 @@ async def list_payments(
     is_of_order, clause = await _parse_order_filter(engine, where, user)
     if clause:
         query = replace(query, clauses=(clause,))
+    if request.sale_search:
+        query = restrict_to_sales(query, request.sale_search)
 
     async def choose(store: GatewayStore, read: Sequence[Decision]) -> list[Decision]:
         found = [decision for decision in read if matches(decision)]
+        if request.sale_search:
+            found = await choose_sales(store, found, user, request.sale_search)
         if not clause:
             return found
         origins = await load_origins(store, [decision.transaction for decision in found])
@@ -82,7 +87,7 @@ async def list_payments(
             page.person_names.update(await find_person_names(store, found, user))
 
     conditions = where.counterparty, where.end_to_end_id, where.request_id, where.mandate_id
-    is_combined = sum(map(bool, conditions)) > 1
+    is_combined = sum(map(bool, conditions)) > 1 or bool(request.sale_search)
     token = await read_page(engine, request, user, searching(query), choose, add, is_combined=is_combined)
     page.next_page_token = remember_filter(token, where)
     return page

@@ -44,7 +44,7 @@ _YEAR_9000_S = 221_845_392_000
 _KINDS = REFUNDABLE | {Kind.REFUND}
 
 _Counted = tuple[Transaction, str]
-"""A committed transaction, and the ID of the till to which it belongs. The ID is empty if there is no such till."""
+"""A committed transaction, and the ID of the till to which it belongs, which may be empty."""
 
 
 @dataclass(slots=True)

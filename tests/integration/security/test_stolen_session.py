@@ -410,6 +410,17 @@ def test_a_till_sees_only_what_its_stall_has_received_since_the_pairing(gateway,
     assert not gateway.ask(till, WATCH, shift_started_at={"seconds": 2**62}).shift.count
 
 
+def test_a_shift_counts_only_its_tills_sales_and_their_refunds(gateway, cafe):
+    bob, tills = gateway.log_in("bob").token, [gateway.ask(new_code(gateway, cafe), PAIR).secret for _ in range(2)]
+    for till, refund_minor in zip(tills, (1, 2), strict=True):
+        link = gateway.ask(till, ASK, **payment_request("cafe")).payment_request.url
+        paid = gateway.ask(bob, "CheckoutService/Approve", **approval("bob", link)).payment.transaction_id
+        refund = {**new_id(), "original_id": paid, "amount_minor": refund_minor, "currency": "INR"}
+        gateway.ask(cafe, "PaymentService/Refund", **refund)
+    shifts = [gateway.ask(till, WATCH).shift for till in tills]
+    assert [(shift.count, shift.amount_minor) for shift in shifts] == [(1, "4"), (1, "3")]
+
+
 def test_an_old_password_and_a_live_session_move_no_money_and_create_no_access(gateway, alice):
     session, thief = alice.login.token, Authenticator(ORIGIN)
     thief.credential_id, thief.user_handle = alice.device.credential_id, alice.device.user_handle

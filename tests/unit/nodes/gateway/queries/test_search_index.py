@@ -1,8 +1,9 @@
 """On both stores, every search finds what a plain filter finds, at a cost that does not grow with the history."""
 
+from collections import Counter
 from contextlib import AsyncExitStack, suppress
 from datetime import UTC, datetime
-from itertools import combinations
+from itertools import chain, combinations
 from random import Random
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -14,9 +15,11 @@ from msgspec.structs import replace
 from interbank.models import EVENT_TYPES
 from interbank.names import format_transaction_id
 from interbank.v1 import checkout_pb2, feed_pb2, operator_pb2, payment_pb2
-from nodes.core.kinds import LISTED
+from nodes.core.kinds import LISTED, REFUNDABLE
 from nodes.core.mandates import format_mandate_id
 from nodes.core.models import BY_OPERATOR, Kind, Outcome
+from nodes.core.short_references import short_reference
+from nodes.gateway.codecs.payments import timestamp_to_proto
 from nodes.gateway.queries import history, sales
 from nodes.gateway.queries.search import search_payments
 from nodes.gateway.queries.views import describe_payments, describe_requests
@@ -332,6 +335,66 @@ async def test_daily_sales_read_neither_earlier_days_nor_the_same_sale_twice(gat
     assert 0 < first.sales.count <= len(rows) < 60
     rows.clear()
     assert (await daily.read(SHOP, feed_pb2.GetDailySalesRequest()), rows) == (first, [])
+
+
+async def test_the_tills_divide_any_periods_sales_and_refunds_and_a_shift_is_one_tills_share(gateway, monkeypatch):
+    monkeypatch.setattr(tree, "FANOUT", 4)
+    monkeypatch.setattr(sales, "_STEP_ROWS", 7)
+    random, log, till_of = Random(0), [], {}
+    for decision in random_log(3, 900):
+        if (it := decision.transaction).kind is Kind.PAYMENT and it.payee == SHOP:
+            till_of[it.key] = random.choice(["", "key_1", "key_2"])
+        log.append(replace(decision, transaction=replace(it, till_id=till_of.get(it.key, ""))))
+    await gateway.write(log)
+    daily = sales.DailySales(gateway, UTC)
+    for first, last in (0, 899), (300, 700), (500, None):
+        start_us, end_us = log[first].decided_at_us, log[last].decided_at_us if last else 2**63
+        expected = Counter()
+        for decision in log:
+            it = decision.transaction
+            if decision.is_committed and it.payer != it.payee and start_us <= decision.decided_at_us < end_us:
+                if it.kind in REFUNDABLE and it.payee == SHOP:
+                    expected[it.till_id] += it.amount_minor
+                elif it.kind is Kind.REFUND and it.payer == SHOP:
+                    expected[till_of.get(it.reference, "")] -= it.amount_minor
+        period = {"start_time": timestamp_to_proto(start_us), "end_time": last and timestamp_to_proto(end_us)}
+        totals = await daily.read(SHOP, feed_pb2.GetDailySalesRequest(**period))
+        assert {row.till_id: net_of(row) for row in totals.takings} == dict(expected)
+        assert net_of(totals) == expected.total()
+        assert any(row.till_id and row.refunds.count for row in totals.takings)
+    assert (await daily.read_shift(SHOP, "key_2", start_us)).amount_minor == str(expected["key_2"])
+
+
+def net_of(totals):
+    return int(totals.sales.amount_minor) - int(totals.refunds.amount_minor)
+
+
+async def test_the_cache_of_periods_is_bounded_by_the_number_of_their_tills(gateway, monkeypatch):
+    monkeypatch.setattr(sales, "_CACHED_ROWS_MAX", 100)
+    log = random_log(3, 100)
+    await gateway.write(
+        [replace(it, transaction=replace(it.transaction, till_id=f"key_{it.sequence}")) for it in log]
+    )
+    daily = sales.DailySales(gateway, UTC)
+    for start_us in range(50):
+        await daily.read_shift(SHOP, "key_1", start_us)
+    assert 10 < sum(len(tally.takings) for tally in daily._tallies.values()) <= 100
+
+
+async def test_a_search_for_a_sale_examines_a_limited_number_and_continues_to_the_oldest(gateway, monkeypatch):
+    monkeypatch.setattr(tree, "FANOUT", 4)
+    monkeypatch.setattr(history, "_EXAMINED_MAX", 25)
+    await gateway.write(random_log(3, 700))
+    received = (it.transaction for it in gateway.log if it.is_committed and it.transaction.payee == SHOP)
+    oldest = format_transaction_id(
+        *next(it for it in received if it.kind is Kind.PAYMENT and it.payer != SHOP).key
+    )
+    request, pages = payment_pb2.ListPaymentsRequest(sale_search=short_reference(oldest)), []
+    while request.page_token or not pages:
+        page = await history.list_payments(gateway, request, SHOP)
+        pages.append([payment.transaction_id for payment in page.payments])
+        request.page_token = page.next_page_token
+    assert (pages[:2], list(chain(*pages))) == ([[], []], [oldest])
 
 
 async def audit_errors(gateway):

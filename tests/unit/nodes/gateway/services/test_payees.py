@@ -77,3 +77,4 @@ async def test_a_program_cannot_read_names_without_a_lookup(services):
     program = session._replace(identity=OPERATOR.identity)
     for method, field in ("ListPayments", "include_person_names"), ("GetBalance", "include_display_name"):
         assert await refusal(services.call(program, method, **{field: True})) == "PERMISSION_DENIED"
+    assert await refusal(services.call(program, "ListPayments", sale_search="Anna")) == "PERMISSION_DENIED"
