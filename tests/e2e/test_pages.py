@@ -31,6 +31,7 @@ from interbank import DeadlineExceeded, MandateTerms, NotStarted, PaymentOrder
 from interbank.v1.account_pb2 import ReversePaymentRequest
 from interbank.v1.admin_pb2 import AddUserRequest
 from interbank.v1.operator_pb2 import ResolveInDoubtRequest
+from nodes.core.short_references import short_reference
 from nodes.http_server.statements import read_parts
 from nodes.web.customers.app import create_app
 from nodes.web.customers.cookie_jar import flow_cookie_name
@@ -1593,22 +1594,75 @@ def test_a_merchant_finds_an_order_and_only_the_merchant_sees_its_metadata(clust
     assert shop.get(f"/payments/{paid}").follow(f".facts [href$='{refund}']").select(f"[href$='{paid}']")
 
 
-def test_a_merchant_sees_only_the_totals_of_what_has_happened_today(cluster, trader):
+def test_the_home_page_shows_todays_takings_net_of_refunds_and_never_a_guess(cluster, trader):
     name, client, stall = trader
 
-    def read_totals():
-        return stall.get("/account/sales").texts("strong")
+    def read_takings():
+        return stall.get("/account/takings/today").texts("a[href='/account/takings'] strong")
 
-    assert read_totals() == []
+    assert read_takings() == ["₹0.00"]
     with cluster.gateway.intercepting("feed.GetDailySales", error=NotStarted("the gateway is unavailable")):
-        assert read_totals() == ["…"]
+        assert read_takings() == ["…"]
+        page = stall.get("/account/takings")
+        assert (page.status, page.select("#total")) == (503, [])
     sale = cluster.alice.pay("alice@ICICI", f"{name}@HDFC", "2.50", "INR")
-    assert read_totals() == ["₹2.50"]
     client.refund(sale.transaction_id, "0.20", "INR")
     top_up = client.pay(f"{name}@HDFC", "alice@ICICI", "0.70", "INR")
-    assert read_totals() == ["₹2.50", "₹0.20", "₹0.70", "₹1.60"]
     cluster.alice.refund(top_up.transaction_id, "0.10", "INR")
-    assert read_totals()[3:] == ["₹0.10", "₹1.70"]
+    assert read_takings() == stall.get("/account/takings").texts("#total strong") == ["₹2.30"]
+    assert stall.get("/account/takings").follow(".tabs a:last-child").texts("#total strong") == ["₹0.00"]
+
+
+@pytest.mark.parametrize(
+    ("start", "end"),
+    [
+        ("2026-04-01T18:00", "2026-04-01T02:00"),
+        ("2026-04-01T18:00", "2026-04-01T18:00"),
+        ("2026-04-01T18:00", ""),
+        ("2026-02-30T18:00", "2026-04-01T02:00"),
+        ("0001-01-01T00:00", "9999-12-31T23:59"),
+    ],
+)
+def test_a_bad_period_is_explained_beside_its_form_and_shows_no_takings(visit, start, end):
+    page = visit("shop").get("/account/takings", start=start, end=end)
+    assert (page.status, len(page.select("main .notice.red")), page.select("#total")) == (400, 1, [])
+    assert page.attribute("details[open] [name=start]", "value") == start
+
+
+def test_a_merchant_finds_her_own_sales_by_reference_or_by_the_name_that_she_is_shown(cluster, trader):
+    name, client, stall = trader
+    accounts = [{"bank": "HDFC", "opening_minor": 500}]
+    anna = add_user(cluster, "ROLE_CUSTOMER", accounts=accounts, display_name="Anna Schmidt")
+    wait_until(lambda: not find_user(cluster, anna).accounts[0].is_pending, "the account")
+    with cluster.client(anna) as member:
+        paid, elsewhere = (member.pay(f"{anna}@HDFC", f"{it}@HDFC", "1", "INR") for it in (name, "shop"))
+    spent = client.pay(f"{name}@HDFC", f"{anna}@HDFC", "1", "INR")
+    unnamed = cluster.alice.pay("alice@ICICI", f"{name}@HDFC", "1", "INR")
+
+    def find(text):
+        page = stall.get("/account/takings/search", q=text)
+        assert page.status == 200
+        return [link.get("href").removeprefix("/payments/") for link in page.select(".found a")]
+
+    reference = short_reference(paid.transaction_id)
+    for text in (reference, reference.replace("-", ""), "Anna S.", " aNN "):
+        assert find(text) == [paid.transaction_id], text
+    assert find("alice") == [unnamed.transaction_id]
+    others = [short_reference(payment.transaction_id) for payment in (elsewhere, spent)]
+    for text in ("Schmidt", "Anna Sc", "", ".", *others):
+        assert find(text) == [], text
+    assert stall.get("/account/takings/search", q="a" * 101).status == 400
+
+
+def test_a_search_that_was_cut_short_offers_to_continue(cluster, visit):
+    def cut_short(response):
+        response.Clear()
+        response.next_page_token = token
+
+    token = cluster.alice.pay("alice@ICICI", "shop@HDFC", "0.01", "INR").transaction_id
+    with cluster.gateway.intercepting("payments.ListPayments", edit=cut_short):
+        page = visit("shop").get("/account/takings/search", q="Anna")
+    assert page.attribute("[rel=next]", "href") == f"/account/takings/search?q=Anna&after={token}"
 
 
 @pytest.mark.parametrize(("user", "path"), [("alice", "/account/api-keys"), ("dave", "/users/alice")])

@@ -247,7 +247,7 @@ def test_a_helpers_phone_is_a_till_across_restarts_until_the_owner_unpairs_it(cl
         assert_shows_code(till, link := next(iter(shop.payment_requests())).url)
         alice.approve(link, "alice@HDFC")
         alice.pay("alice@HDFC", "shop@HDFC", "1", "EUR", memo="Tee")
-    expect(till.locator("#shift strong")).to_have_text("5,20 €")
+    expect(till.locator("#shift strong")).to_have_text("4,20 €")
     expect(till.locator(".received li")).to_have_count(2)
     check_step(till, "till-4-paid")
     assert_accessible(till)

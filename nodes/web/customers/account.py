@@ -39,7 +39,7 @@ from interbank.models import (
     lookup_request,
     new_payment_id,
 )
-from interbank.v1 import checkout_pb2, feed_pb2
+from interbank.v1 import checkout_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.clock import clock
 from nodes.http_server.statements import download, read_parts
@@ -154,19 +154,6 @@ async def _read_activity(console: Console, session: Session, search: _History) -
         "person_names": dict(history.person_names),
         "display_name": balances.display_name,
     }
-
-
-@router.get("/sales")
-async def daily_sales(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
-    """Return the fragment of a merchant's home page that shows today's sales and refunds.
-
-    It is loaded separately, because the first read on a busy day is slow.
-    """
-    totals = None
-    with suppress(Unavailable, OutcomeUnknown, ResourceExhausted):
-        query = feed_pb2.GetDailySalesRequest()
-        totals = await session.call(console, lambda gateway: gateway.feed.GetDailySales, query)
-    return page(request, "account_sales.html.j2", totals=totals)
 
 
 # -- moving money ---------------------------------------------------------------

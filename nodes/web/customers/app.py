@@ -26,6 +26,7 @@ from nodes.web.customers import (
     security,
     send,
     sessions,
+    takings,
     till,
     tills,
     webhooks,
@@ -72,6 +73,7 @@ CUSTOMER_SCREENS = Screens(
             receive,
             till,
             tills,
+            takings,
             payment,
             manifest,
         )

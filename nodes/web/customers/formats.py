@@ -61,11 +61,6 @@ def format_money(minor: int, currency: str) -> str:
     return numbers.format_currency(amount, currency, pattern, locale, currency_digits=False)
 
 
-def format_day(day: str) -> str:
-    """Format a calendar day that is given as ``YYYY-MM-DD``."""
-    return format_time(datetime.fromisoformat(day), "%Y-%m-%d")
-
-
 def format_time(at: datetime, form: str) -> str:
     """Format an aware time. ``form`` is the strftime format for English, and selects the parts in any language."""
     if (locale := current_locale.get()) == ENGLISH:

@@ -107,7 +107,6 @@ def load_templates(*packages: str) -> jinja2.Environment:
     templates.filters.update(
         term=_per_request(formats.describe_term),
         kind_term=_per_request(formats.describe_kind),
-        day=_per_request(formats.format_day),
     )
     queries = {path: file.query for path, file in read_static_files(packages).items()}
     templates.filters.update(versioned=lambda path: f"{path}?{queries[path]}")

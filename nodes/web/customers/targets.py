@@ -21,6 +21,8 @@ PAGES = (
     "/account/receive/poster",
     "/account/requests",
     "/account/statement",
+    "/account/takings",
+    "/account/takings/search",
     "/account/tills",
     "/account/webhooks",
     "/accounts",

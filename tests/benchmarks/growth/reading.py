@@ -47,6 +47,8 @@ _SEARCH_TARGET_MS, _PAGE_TARGET_MS, _STATEMENT_TARGET_MB = 50, 200, 50
 _VOID_ID = transaction_id_from_key(NEEDLE_VOID_KEY, MERCHANT)
 _ROWS_PER_PAYMENT = 0.85
 """Slightly fewer than the rows that each payment of the history adds to the merchant's statement."""
+_SALES_PER_PAYMENT = 0.83
+_TAKINGS_SALES, _TAKINGS_TARGET_MS = 2000, 1000
 _BLOCK_BYTES = 2**20
 
 # -- searches -------------------------------------------------------------------------
@@ -140,6 +142,19 @@ def measure_searches(history: History, settings: Settings) -> Iterator[Figure]:
         )
 
 
+def _measure_takings(history: History, browser: httpx.Client) -> Figure:
+    """Load the takings of a period in the middle of the history, which the gateway has not yet counted."""
+    start = datetime.combine(history.first_day, datetime.min.time()) + timedelta(microseconds=DURATION_US / 2)
+    end = start + timedelta(microseconds=DURATION_US * _TAKINGS_SALES / (history.payments * _SALES_PER_PAYMENT))
+    period = {"start": f"{start:%Y-%m-%dT%H:%M}", "end": f"{end:%Y-%m-%dT%H:%M}"}
+    response = browser.get("/account/takings", params=period).raise_for_status()
+    [sales] = re.findall(r"([\d,]+) payments", response.text)
+    title, elapsed_ms = "First load of a period's takings (ms)", response.elapsed.total_seconds() * 1000
+    return Figure(
+        title, history.payments, elapsed_ms, f"The period has {sales} sales.", at_most=_TAKINGS_TARGET_MS
+    )
+
+
 def measure_pages(history: History, settings: Settings) -> Iterator[Figure]:
     """Load the console's pages, and each fragment that a page loads at once. The first request counts too."""
     searches = "before=100", "outcome=declined", "kind=refund&bank=SBI", "window=1", "q=no+such+key"
@@ -153,6 +168,7 @@ def measure_pages(history: History, settings: Settings) -> Iterator[Figure]:
     worst_ms = {}
     with history.serving() as shop, ExitStack() as stack:
         browsers = {user: stack.enter_context(shop.browser(user)) for user in (OPERATOR, AUDITOR, MERCHANT)}
+        yield _measure_takings(history, browsers[MERCHANT])
         for user, path in pages:
             responses = [browsers[user].get(path).raise_for_status() for _ in range(settings.rounds)]
             fragments = re.findall(r'hx-get="([^"]+)" hx-trigger="load', responses[0].text)

@@ -126,7 +126,6 @@ async def test_later_events_of_a_stream_keep_its_language(browser):
         ("at|time", "2026-03-02 00:04:05", "02.03.2026, 00:04:05"),
         ("at|time('%-d %B %Y')", "2 March 2026", "2. März 2026"),
         ("at|time('%H:%M %Z')", "00:04 CET", "00:04 CET"),
-        ("'2026-03-02'|day", "2026-03-02", "02.03.2026"),
         ("'month'|describe_period", "calendar month", "Kalendermonat"),
         ("'open'|term", "open", "offen"),
         ("'open'|kind_term", "open", "Kontoeröffnung"),

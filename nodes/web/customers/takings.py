@@ -1,0 +1,104 @@
+"""The Takings screen, on which a merchant sees what each till took in a period, and finds a sale."""
+
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from zoneinfo import ZoneInfo
+
+from fastapi import APIRouter, Request, Response
+
+from interbank import InvalidArgument, OutcomeUnknown, ResourceExhausted, Unavailable
+from interbank.models import Page
+from interbank.v1.feed_pb2 import GetDailySalesRequest
+from interbank.v1.payment_pb2 import ListPaymentsRequest
+from nodes.common.clock import clock
+from nodes.web.customers.i18n import _
+from nodes.web.customers.pages import page
+from nodes.web.customers.problems import FormError, explain
+from nodes.web.customers.sessions import CurrentSession, requires_role_for
+from nodes.web.customers.state import Console, CurrentConsole
+
+_FIELD_FORMAT = "%Y-%m-%dT%H:%M"
+"""The value of an ``<input type="datetime-local">``."""
+_NO_ANSWER = Unavailable, OutcomeUnknown, ResourceExhausted
+_SEARCH_CALLS_MAX = 4
+"""The number of empty pages after which the merchant is asked whether to search on."""
+
+router = APIRouter(prefix="/account/takings", dependencies=[requires_role_for("FeedService/GetDailySales")])
+
+
+@router.get("")
+async def takings(
+    request: Request, console: CurrentConsole, session: CurrentSession, start: str = "", end: str = ""
+) -> Response:
+    """Show the takings from ``start`` until before ``end``, which are local times. The default is today."""
+    days = _recent_days(console)
+    start, end = (start, end) if start or end else days["today"]
+    totals, problem, status = None, "", 200
+    try:
+        query = _parse_period(start, end, ZoneInfo(console.config.time_zone))
+        totals = await session.call(console, lambda gateway: gateway.feed.GetDailySales, query)
+    except InvalidArgument as error:
+        problem, status = explain(error), 400
+    except _NO_ANSWER:
+        problem, status = _("The takings are not available yet. Try again in a few seconds."), 503
+    return page(request, "takings.html.j2", status, days=days, period=(start, end), totals=totals, problem=problem)
+
+
+@router.get("/today")
+async def takings_today(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
+    """Return the figure on a merchant's home page. It is loaded separately, so that it cannot delay the page."""
+    totals = None
+    with suppress(*_NO_ANSWER):
+        totals = await session.call(console, lambda gateway: gateway.feed.GetDailySales, GetDailySalesRequest())
+    return page(request, "account_sales.html.j2", totals=totals)
+
+
+@router.get("/search")
+async def find_sale(
+    request: Request, console: CurrentConsole, session: CurrentSession, q: str = "", after: str = ""
+) -> Response:
+    """Show the newest sales with a reference or a payer's name. ``after`` continues an earlier search."""
+    if not (text := q.strip()):
+        return page(request, "takings_search.html.j2", text="")
+    query = ListPaymentsRequest(
+        sale_search=text, page_token=after, include_merchant_names=True, include_person_names=True
+    )
+    for _call in range(_SEARCH_CALLS_MAX):
+        found = await session.call(console, lambda gateway: gateway.payments.ListPayments, query)
+        if found.payments or not found.next_page_token:
+            break
+        query.page_token = found.next_page_token
+    names = {**found.merchant_names, **found.person_names}
+    return page(
+        request, "takings_search.html.j2", text=text, after=after, found=Page.from_proto(found), names=names
+    )
+
+
+def _recent_days(console: Console) -> dict[str, tuple[str, str]]:
+    """Return the values of the form's two fields for today and for yesterday."""
+    today = datetime.fromtimestamp(clock.now_s(), ZoneInfo(console.config.time_zone)).date()
+
+    def midnight(days_ahead: int) -> str:
+        return datetime.combine(today + timedelta(days=days_ahead), time()).strftime(_FIELD_FORMAT)
+
+    return {"today": (midnight(0), midnight(1)), "yesterday": (midnight(-1), midnight(0))}
+
+
+def _parse_period(start: str, end: str, zone: ZoneInfo) -> GetDailySalesRequest:
+    """Return the query for the form's two fields. Raises `FormError`."""
+    start_s, end_s = _parse_time(start, zone), _parse_time(end, zone)
+    if end_s <= start_s:
+        raise FormError(_("The end must be after the start. If you close after midnight, choose the next day"))
+    query = GetDailySalesRequest()
+    query.start_time.FromSeconds(start_s)
+    query.end_time.FromSeconds(end_s)
+    return query
+
+
+def _parse_time(text: str, zone: ZoneInfo) -> int:
+    """Return a local time in Unix seconds. If the clocks repeat that time, its first occurrence counts."""
+    with suppress(ValueError):
+        local = datetime.strptime(text, _FIELD_FORMAT).replace(tzinfo=zone)
+        if date(1970, 1, 1) < local.date() < date(8999, 1, 1):
+            return int(local.timestamp())
+    raise FormError(_("Enter a valid date and time for both the start and the end"))
