@@ -47,5 +47,5 @@ async def test_a_recorded_postgresql_database_has_the_schema_of_a_new_one(record
         connection.execute(read(recording / f"postgresql/{node}.sql.gz"))
     if node == "gateway":  # An audit or a backup reads it before any gateway has migrated it.
         with database_at(replace(recorded, cluster_id=CLUSTER_ID)).read_gateway() as records:
-            assert records.count
+            assert records.count == sum(map(len, records.decisions())) > 0
     assert await dump_schema(recorded) == await dump_schema(postgres.create_database())

@@ -5,7 +5,8 @@ of a list costs more than the server's work.
 """
 
 from collections.abc import Collection, Sequence
-from typing import Any, get_args
+from copy import copy
+from typing import Any, Self, get_args
 
 from msgspec import Struct, json
 
@@ -61,6 +62,12 @@ class Table(Columns[Stored]):
         self._select = f"SELECT {_quote(self._columns)} FROM {name}"
         self._inserts = {each: self._insert_statement(each) for each in (self._columns, self._common_columns)}
 
+    def without_text_column(self, column: str) -> Self:
+        """Return a reader of this table in an older schema that lacks ``column``, which it reads as empty."""
+        older = copy(self)
+        older._select = self._select.replace(_quote([column]), "''")
+        return older
+
     def _insert_statement(self, columns: Sequence[str]) -> str:
         arrays = ", ".join(f"?::{self._types[column]}[]" for column in columns)
         return f"INSERT INTO {self._name} ({_quote(columns)}) SELECT batch.* FROM fence, unnest({arrays}) AS batch"
@@ -104,10 +111,10 @@ class Table(Columns[Stored]):
 
 
 async def select_related(
-    connection: Connection, payment_ids: Collection[bytes], after: int, until: int
+    connection: Connection, decisions: Table[Decision], payment_ids: Collection[bytes], after: int, until: int
 ) -> list[Decision]:
     """See `nodes.storage.interface.GatewayStore.read_related`."""
-    return await DECISION.select(connection, _RELATED, array(payment_ids, "bytea"), after, until)
+    return await decisions.select(connection, _RELATED, array(payment_ids, "bytea"), after, until)
 
 
 def _quote(columns: Sequence[str]) -> str:
