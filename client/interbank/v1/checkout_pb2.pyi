@@ -924,6 +924,9 @@ class GetCheckoutResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     CHECKOUT_FIELD_NUMBER: builtins.int
+    NAMES_PAYER_FIELD_NUMBER: builtins.int
+    names_payer: builtins.bool
+    """True if the request names its payer. An empty `Checkout.return_url` then does not mean that it has none."""
     @property
     def checkout(self) -> Global___Checkout:
         """The details of the payment request to show to the payer."""
@@ -932,9 +935,10 @@ class GetCheckoutResponse(google.protobuf.message.Message):
         self,
         *,
         checkout: Global___Checkout | None = ...,
+        names_payer: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["checkout", b"checkout"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["checkout", b"checkout"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["checkout", b"checkout", "names_payer", b"names_payer"]) -> None: ...
 
 Global___GetCheckoutResponse: typing_extensions.TypeAlias = GetCheckoutResponse
 

@@ -28,7 +28,7 @@ from interbank.v1 import checkout_pb2 as interbank_dot_v1_dot_checkout__pb2
 from interbank.v1 import payment_pb2 as interbank_dot_v1_dot_payment__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ainterbank/v1/passkey.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x1binterbank/v1/checkout.proto\x1a\x1ainterbank/v1/payment.proto\")\n\x10PasskeyChallenge\x12\x15\n\x07options\x18\x01 \x01(\tB\x04\xb0\xbb\x18\x01\"g\n\x07Passkey\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\x04name\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x0c\n\x04host\x18\x03 \x01(\t\x12.\n\ncreated_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"Z\n\x18\x42\x65ginPasskeyLoginRequest\x12\x0e\n\x06origin\x18\x01 \x01(\t\x12.\n\x08\x61pproval\x18\x02 \x01(\x0b\x32\x1c.interbank.v1.ApproveRequest\"N\n\x19\x42\x65ginPasskeyLoginResponse\x12\x31\n\tchallenge\x18\x01 \x01(\x0b\x32\x1e.interbank.v1.PasskeyChallenge\"\x92\x01\n\x1b\x43ompletePasskeyLoginRequest\x12\x18\n\ncredential\x18\x01 \x01(\tB\x04\xb0\xbb\x18\x01\x12)\n\x05scope\x18\x02 \x01(\x0e\x32\x1a.interbank.v1.SessionScope\x12.\n\x08\x61pproval\x18\x03 \x01(\x0b\x32\x1c.interbank.v1.ApproveRequest\"J\n\x1c\x43ompletePasskeyLoginResponse\x12*\n\x05login\x18\x01 \x01(\x0b\x32\x1b.interbank.v1.LoginResponse\"\x15\n\x13ListPasskeysRequest\"?\n\x14ListPasskeysResponse\x12\'\n\x08passkeys\x18\x01 \x03(\x0b\x32\x15.interbank.v1.Passkey\"]\n\x1f\x42\x65ginPasskeyRegistrationRequest\x12\x0e\n\x06origin\x18\x01 \x01(\t\x12\x16\n\x08password\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x12\n\x04name\x18\x03 \x01(\tB\x04\xb0\xbb\x18\x01\"9\n BeginPasskeyRegistrationResponse\x12\x15\n\x07options\x18\x01 \x01(\tB\x04\xb0\xbb\x18\x01\"A\n\x11\x41\x64\x64PasskeyRequest\x12\x18\n\ncredential\x18\x01 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x12\n\x04name\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\"h\n\x12\x41\x64\x64PasskeyResponse\x12&\n\x07passkey\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Passkey\x12*\n\x05login\x18\x02 \x01(\x0b\x32\x1b.interbank.v1.LoginResponse\"6\n\x14RenamePasskeyRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\x04name\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\"\x17\n\x15RenamePasskeyResponse\"\"\n\x14RemovePasskeyRequest\x12\n\n\x02id\x18\x01 \x01(\t\"\x17\n\x15RemovePasskeyResponse2\xa5\x06\n\x0ePasskeyService\x12o\n\x11\x42\x65ginPasskeyLogin\x12&.interbank.v1.BeginPasskeyLoginRequest\x1a\'.interbank.v1.BeginPasskeyLoginResponse\"\t\x90\x02\x01\xaa\xbb\x18\x02\x1a\x00\x12u\n\x14\x43ompletePasskeyLogin\x12).interbank.v1.CompletePasskeyLoginRequest\x1a*.interbank.v1.CompletePasskeyLoginResponse\"\x06\xaa\xbb\x18\x02\x1a\x00\x12i\n\x0cListPasskeys\x12!.interbank.v1.ListPasskeysRequest\x1a\".interbank.v1.ListPasskeysResponse\"\x12\x90\x02\x01\xaa\xbb\x18\x0b\n\x01\x01\x12\x03\x01\x02\x03\x88\x05\x01\x12\x8a\x01\n\x18\x42\x65ginPasskeyRegistration\x12-.interbank.v1.BeginPasskeyRegistrationRequest\x1a..interbank.v1.BeginPasskeyRegistrationResponse\"\x0f\xaa\xbb\x18\x0b\n\x01\x01\x12\x03\x01\x02\x03\x88\x05\x01\x12`\n\nAddPasskey\x12\x1f.interbank.v1.AddPasskeyRequest\x1a .interbank.v1.AddPasskeyResponse\"\x0f\xaa\xbb\x18\x0b\n\x01\x01\x12\x03\x01\x02\x03\x88\x05\x01\x12i\n\rRenamePasskey\x12\".interbank.v1.RenamePasskeyRequest\x1a#.interbank.v1.RenamePasskeyResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x01\x12\x03\x01\x02\x03\x12\x66\n\rRemovePasskey\x12\".interbank.v1.RemovePasskeyRequest\x1a#.interbank.v1.RemovePasskeyResponse\"\x0c\xaa\xbb\x18\x08\n\x01\x01\x12\x03\x01\x02\x03\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ainterbank/v1/passkey.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x1binterbank/v1/checkout.proto\x1a\x1ainterbank/v1/payment.proto\")\n\x10PasskeyChallenge\x12\x15\n\x07options\x18\x01 \x01(\tB\x04\xb0\xbb\x18\x01\"g\n\x07Passkey\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\x04name\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x0c\n\x04host\x18\x03 \x01(\t\x12.\n\ncreated_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"Z\n\x18\x42\x65ginPasskeyLoginRequest\x12\x0e\n\x06origin\x18\x01 \x01(\t\x12.\n\x08\x61pproval\x18\x02 \x01(\x0b\x32\x1c.interbank.v1.ApproveRequest\"N\n\x19\x42\x65ginPasskeyLoginResponse\x12\x31\n\tchallenge\x18\x01 \x01(\x0b\x32\x1e.interbank.v1.PasskeyChallenge\"\x92\x01\n\x1b\x43ompletePasskeyLoginRequest\x12\x18\n\ncredential\x18\x01 \x01(\tB\x04\xb0\xbb\x18\x01\x12)\n\x05scope\x18\x02 \x01(\x0e\x32\x1a.interbank.v1.SessionScope\x12.\n\x08\x61pproval\x18\x03 \x01(\x0b\x32\x1c.interbank.v1.ApproveRequest\"]\n\x1c\x43ompletePasskeyLoginResponse\x12*\n\x05login\x18\x01 \x01(\x0b\x32\x1b.interbank.v1.LoginResponse\x12\x11\n\x08\x61\x63\x63ounts\x18\xa0\x01 \x03(\t\"\x15\n\x13ListPasskeysRequest\"?\n\x14ListPasskeysResponse\x12\'\n\x08passkeys\x18\x01 \x03(\x0b\x32\x15.interbank.v1.Passkey\"]\n\x1f\x42\x65ginPasskeyRegistrationRequest\x12\x0e\n\x06origin\x18\x01 \x01(\t\x12\x16\n\x08password\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x12\n\x04name\x18\x03 \x01(\tB\x04\xb0\xbb\x18\x01\"9\n BeginPasskeyRegistrationResponse\x12\x15\n\x07options\x18\x01 \x01(\tB\x04\xb0\xbb\x18\x01\"A\n\x11\x41\x64\x64PasskeyRequest\x12\x18\n\ncredential\x18\x01 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x12\n\x04name\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\"h\n\x12\x41\x64\x64PasskeyResponse\x12&\n\x07passkey\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Passkey\x12*\n\x05login\x18\x02 \x01(\x0b\x32\x1b.interbank.v1.LoginResponse\"6\n\x14RenamePasskeyRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\x04name\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\"\x17\n\x15RenamePasskeyResponse\"\"\n\x14RemovePasskeyRequest\x12\n\n\x02id\x18\x01 \x01(\t\"\x17\n\x15RemovePasskeyResponse2\xa5\x06\n\x0ePasskeyService\x12o\n\x11\x42\x65ginPasskeyLogin\x12&.interbank.v1.BeginPasskeyLoginRequest\x1a\'.interbank.v1.BeginPasskeyLoginResponse\"\t\x90\x02\x01\xaa\xbb\x18\x02\x1a\x00\x12u\n\x14\x43ompletePasskeyLogin\x12).interbank.v1.CompletePasskeyLoginRequest\x1a*.interbank.v1.CompletePasskeyLoginResponse\"\x06\xaa\xbb\x18\x02\x1a\x00\x12i\n\x0cListPasskeys\x12!.interbank.v1.ListPasskeysRequest\x1a\".interbank.v1.ListPasskeysResponse\"\x12\x90\x02\x01\xaa\xbb\x18\x0b\n\x01\x01\x12\x03\x01\x02\x03\x88\x05\x01\x12\x8a\x01\n\x18\x42\x65ginPasskeyRegistration\x12-.interbank.v1.BeginPasskeyRegistrationRequest\x1a..interbank.v1.BeginPasskeyRegistrationResponse\"\x0f\xaa\xbb\x18\x0b\n\x01\x01\x12\x03\x01\x02\x03\x88\x05\x01\x12`\n\nAddPasskey\x12\x1f.interbank.v1.AddPasskeyRequest\x1a .interbank.v1.AddPasskeyResponse\"\x0f\xaa\xbb\x18\x0b\n\x01\x01\x12\x03\x01\x02\x03\x88\x05\x01\x12i\n\rRenamePasskey\x12\".interbank.v1.RenamePasskeyRequest\x1a#.interbank.v1.RenamePasskeyResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x01\x12\x03\x01\x02\x03\x12\x66\n\rRemovePasskey\x12\".interbank.v1.RemovePasskeyRequest\x1a#.interbank.v1.RemovePasskeyResponse\"\x0c\xaa\xbb\x18\x08\n\x01\x01\x12\x03\x01\x02\x03\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -79,27 +79,27 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_COMPLETEPASSKEYLOGINREQUEST']._serialized_start=482
   _globals['_COMPLETEPASSKEYLOGINREQUEST']._serialized_end=628
   _globals['_COMPLETEPASSKEYLOGINRESPONSE']._serialized_start=630
-  _globals['_COMPLETEPASSKEYLOGINRESPONSE']._serialized_end=704
-  _globals['_LISTPASSKEYSREQUEST']._serialized_start=706
-  _globals['_LISTPASSKEYSREQUEST']._serialized_end=727
-  _globals['_LISTPASSKEYSRESPONSE']._serialized_start=729
-  _globals['_LISTPASSKEYSRESPONSE']._serialized_end=792
-  _globals['_BEGINPASSKEYREGISTRATIONREQUEST']._serialized_start=794
-  _globals['_BEGINPASSKEYREGISTRATIONREQUEST']._serialized_end=887
-  _globals['_BEGINPASSKEYREGISTRATIONRESPONSE']._serialized_start=889
-  _globals['_BEGINPASSKEYREGISTRATIONRESPONSE']._serialized_end=946
-  _globals['_ADDPASSKEYREQUEST']._serialized_start=948
-  _globals['_ADDPASSKEYREQUEST']._serialized_end=1013
-  _globals['_ADDPASSKEYRESPONSE']._serialized_start=1015
-  _globals['_ADDPASSKEYRESPONSE']._serialized_end=1119
-  _globals['_RENAMEPASSKEYREQUEST']._serialized_start=1121
-  _globals['_RENAMEPASSKEYREQUEST']._serialized_end=1175
-  _globals['_RENAMEPASSKEYRESPONSE']._serialized_start=1177
-  _globals['_RENAMEPASSKEYRESPONSE']._serialized_end=1200
-  _globals['_REMOVEPASSKEYREQUEST']._serialized_start=1202
-  _globals['_REMOVEPASSKEYREQUEST']._serialized_end=1236
-  _globals['_REMOVEPASSKEYRESPONSE']._serialized_start=1238
-  _globals['_REMOVEPASSKEYRESPONSE']._serialized_end=1261
-  _globals['_PASSKEYSERVICE']._serialized_start=1264
-  _globals['_PASSKEYSERVICE']._serialized_end=2069
+  _globals['_COMPLETEPASSKEYLOGINRESPONSE']._serialized_end=723
+  _globals['_LISTPASSKEYSREQUEST']._serialized_start=725
+  _globals['_LISTPASSKEYSREQUEST']._serialized_end=746
+  _globals['_LISTPASSKEYSRESPONSE']._serialized_start=748
+  _globals['_LISTPASSKEYSRESPONSE']._serialized_end=811
+  _globals['_BEGINPASSKEYREGISTRATIONREQUEST']._serialized_start=813
+  _globals['_BEGINPASSKEYREGISTRATIONREQUEST']._serialized_end=906
+  _globals['_BEGINPASSKEYREGISTRATIONRESPONSE']._serialized_start=908
+  _globals['_BEGINPASSKEYREGISTRATIONRESPONSE']._serialized_end=965
+  _globals['_ADDPASSKEYREQUEST']._serialized_start=967
+  _globals['_ADDPASSKEYREQUEST']._serialized_end=1032
+  _globals['_ADDPASSKEYRESPONSE']._serialized_start=1034
+  _globals['_ADDPASSKEYRESPONSE']._serialized_end=1138
+  _globals['_RENAMEPASSKEYREQUEST']._serialized_start=1140
+  _globals['_RENAMEPASSKEYREQUEST']._serialized_end=1194
+  _globals['_RENAMEPASSKEYRESPONSE']._serialized_start=1196
+  _globals['_RENAMEPASSKEYRESPONSE']._serialized_end=1219
+  _globals['_REMOVEPASSKEYREQUEST']._serialized_start=1221
+  _globals['_REMOVEPASSKEYREQUEST']._serialized_end=1255
+  _globals['_REMOVEPASSKEYRESPONSE']._serialized_start=1257
+  _globals['_REMOVEPASSKEYRESPONSE']._serialized_end=1280
+  _globals['_PASSKEYSERVICE']._serialized_start=1283
+  _globals['_PASSKEYSERVICE']._serialized_end=2088
 # @@protoc_insertion_point(module_scope)

@@ -185,17 +185,25 @@ class CompletePasskeyLoginResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     LOGIN_FIELD_NUMBER: builtins.int
+    ACCOUNTS_FIELD_NUMBER: builtins.int
     @property
     def login(self) -> interbank.v1.payment_pb2.LoginResponse:
         """The new session and its tokens."""
+
+    @property
+    def accounts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The user's accounts in the gateway's registry, each written `user@BANK`. No bank is asked, so the list can
+        include frozen and closed accounts. It is set only if the login also confirms an approval.
+        """
 
     def __init__(
         self,
         *,
         login: interbank.v1.payment_pb2.LoginResponse | None = ...,
+        accounts: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["login", b"login"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["login", b"login"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "login", b"login"]) -> None: ...
 
 Global___CompletePasskeyLoginResponse: typing_extensions.TypeAlias = CompletePasskeyLoginResponse
 
