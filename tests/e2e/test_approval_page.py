@@ -22,7 +22,7 @@ from playwright.sync_api import expect
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
 from orchestrator.supervisor.planner import node_command
-from tests.support.browser import assert_finished, button
+from tests.support.browser import assert_finished, button, unfold_logins
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, environment
 from tests.support.timing import wait_until
 
@@ -100,6 +100,7 @@ def expect_heading(page, text):
 
 
 def log_in(page, user, password=""):
+    unfold_logins(page)
     page.get_by_label("User name").fill(user)
     page.get_by_label("Password").fill(password or f"{user}123")
     page.keyboard.press("Enter")
@@ -124,7 +125,7 @@ def test_a_customer_pays_by_keyboard_and_returns_to_a_shop_that_sees_no_referer(
     request = ask(shop, return_url=f"{site.url}/thanks")
     assert request.url.startswith(f"{cluster.public_url}/pay/")
     page = open_page(cluster, "", request.url, **PHONE)
-    expect_heading(page, "Or log in first")
+    expect(button(page, "Pay with a passkey")).to_be_visible()
     assert_finished(page)
     log_in(page, "alice", "wrong")
     expect(page.get_by_role("alert")).to_contain_text("password is wrong")
@@ -263,6 +264,30 @@ def test_the_page_updates_and_reports_activity_in_an_old_web_view(cluster, shop,
     expect_heading(page, "You paid ₹250.00")
 
 
+def test_a_browser_without_passkeys_is_shown_the_password_form_instead(cluster, shop, open_page):
+    page = open_page(cluster, "", "/login", **PHONE)
+    page.add_init_script(OLD_WEB_VIEW)
+    page.goto(path_of(ask(shop)))
+    expect(page.get_by_label("Password")).to_be_visible()
+    expect(page.get_by_role("button", name="passkey")).to_have_count(0)
+
+
+@pytest.mark.parametrize("is_scanned", [True, False])
+def test_a_browser_reaches_the_wallet_from_a_receipt_unless_another_site_sent_it(
+    cluster, shop, site, open_page, is_scanned
+):
+    link = ask(shop).url
+    site.html = f'<a href="{link}">Buy</a>'
+    page = open_page(cluster, "", link if is_scanned else site.url, **PHONE)
+    if not is_scanned:
+        page.get_by_role("link", name="Buy").click()
+    log_in(page, "alice")
+    button(page, "Pay ₹250.00").click()
+    page.get_by_role("link", name="to your account").click()
+    expect(page.locator(".purse" if is_scanned else "[type=password]").first).to_be_visible()
+    assert any(cookie["name"].startswith("session-") for cookie in page.context.cookies()) == is_scanned
+
+
 @pytest.mark.ci
 @pytest.mark.parametrize("is_approval_page", [False, True])
 def test_the_approval_pages_token_opens_nothing_else(cluster, shop, is_approval_page):
@@ -349,7 +374,7 @@ def test_a_console_for_customers_serves_its_pages_without_chaos_supervisor_or_pk
     request = ask(shop)
     tabs = [f"/account/{tab}" for tab in ("requests", "mandates", "api-keys", "webhooks", "statement")]
     with console_for_customers(cluster, tmp_path) as client:
-        assert "Or log in first" in client.get(path_of(request)).text
+        assert "Pay with a passkey" in client.get(path_of(request)).text
         client.post("/login", data={"user": "shop", "password": "shop123"})
         for path in ("/account", *tabs, "/security", f"/payments/{request.request_id}"):
             assert client.get(path).status_code == 200, path

@@ -16,7 +16,7 @@ from playwright.sync_api import expect
 
 from interbank.v1 import checkout_pb2, checkout_pb2_grpc, payment_pb2, payment_pb2_grpc
 from orchestrator.config.ports import reserve_port
-from tests.support.browser import Device, assert_finished, button, look_at
+from tests.support.browser import Device, assert_finished, button, look_at, unfold_logins
 from tests.support.running_cluster import RunningCluster, call
 from tests.support.tools import require_programs, skip_for_lack_of
 
@@ -90,6 +90,8 @@ def ask(cluster, amount_minor):
 
 def go_to_provider(page, label):
     page.route("https://fonts.googleapis.com/**", lambda route: route.abort())
+    if "/pay/" in page.url:
+        unfold_logins(page)
     page.get_by_role("link", name=label).press("Enter")
 
 
@@ -111,6 +113,7 @@ def test_a_customer_logs_in_at_the_bank_and_approves_and_must_type_the_password_
     cluster, open_page, link
 ):
     page = open_page(cluster, "", link, **PHONE)
+    unfold_logins(page)
     expect(page.get_by_role("navigation", name="Banks").get_by_role("link")).to_have_count(2)
     assert_finished(page)
     log_in(page, "Log in with HDFC", "c-1001")

@@ -84,6 +84,7 @@ def fill_payment(page, amount, memo):
     page.goto("/send?payee=bob@HDFC")
     page.locator("[name=bank][value=ICICI]").check()
     page.get_by_label("Amount").fill(amount)
+    page.get_by_text("Add a memo").click()
     page.get_by_label("Memo").fill(memo)
 
 

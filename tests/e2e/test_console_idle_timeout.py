@@ -80,7 +80,7 @@ def test_the_approval_page_times_out_and_a_late_approval_pays_nothing(cluster, o
         url = shop.create_payment_request("shop@HDFC", "250", "INR", description="Coffee").url
     before, page = count_payments(cluster, "alice"), open_page(cluster, "alice", url)
     form = read_form(page, "form.approval")
-    expect(page.get_by_text(EXPLANATION)).to_be_visible()
+    expect(button(page, "Pay with a passkey")).to_be_visible()
     assert EXPLANATION in page.request.post(url, form=form).text()
 
     button(page, "Log in as alice").click()

@@ -31,6 +31,7 @@ from interbank import DeadlineExceeded, MandateTerms, NotStarted, PaymentOrder
 from interbank.v1.account_pb2 import ReversePaymentRequest
 from interbank.v1.admin_pb2 import AddUserRequest
 from interbank.v1.operator_pb2 import ResolveInDoubtRequest
+from interbank.v1.payment_pb2 import SESSION_SCOPE_APPROVAL, SESSION_SCOPE_CUSTOMER
 from nodes.core.short_references import short_reference
 from nodes.http_server.statements import read_parts
 from nodes.web.customers.app import create_app
@@ -43,7 +44,7 @@ from orchestrator.config.ports import reserve_port
 from tests.support.authenticator import Authenticator
 from tests.support.fake_provider import fake_provider
 from tests.support.logs import read_lines
-from tests.support.pages import HOSTILE, Visitor, activate, open_link, read_events, serve_console
+from tests.support.pages import HOSTILE, Form, Visitor, activate, open_link, read_events, serve_console
 from tests.support.registry import cached_hash
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
@@ -213,7 +214,8 @@ ACCESS = {
     "(GET|HEAD|POST) /till(/.*)?": PUBLIC,  # A till has a key instead of a session.
     "(GET|HEAD|POST) /activate(/password|/passkey)?": PUBLIC,
     "(GET|HEAD|POST) /login|POST /login/passkey|GET /login/{provider}(/callback)?": PUBLIC,
-    "(GET|HEAD) /(pay|send)/{link}(/status|/qr.svg)?|POST /(pay|send)/{link}/(login|passkey)": PUBLIC,
+    "(GET|HEAD) /(pay|send)/{link}(/status|/qr.svg)?|POST /(pay|send)/{link}/login": PUBLIC,
+    "POST /pay/{link}/passkey": PUBLIC,
     "GET /to/{account}|GET /manifest.webmanifest": PUBLIC,
     "POST /(pay|send)/{link}": CUSTOMER,
     "(GET|POST) /(pay|send)/{link}/(activity|logout)": CUSTOMER | STAFF,
@@ -1057,20 +1059,151 @@ def test_a_permanent_link_is_paid_after_a_login_that_is_restricted_for_a_merchan
     assert (balance(cluster, f"{newcomer}@ICICI"), is_logged_in(visitor)) == (9650, payee == "bob")
 
 
+OWN_PAGE = {"Sec-Fetch-Site": "same-origin"}
+
+
+def scan(visitor, path, site="none"):
+    """Open an approval page, with the Sec-Fetch-Site of a camera's scan unless ``site`` is another or ""."""
+    headers = {"Sec-Fetch-Site": site} if site else {}
+    page = visitor.get(path, headers)
+    return visitor.get(page.location, headers) if page.location else page
+
+
+def log_in_on(page, user, password=""):
+    return page.form(user=user, password=password or f"{user}123").submit(OWN_PAGE)
+
+
+def give_passkey(cluster, user):
+    return add_passkey(
+        log_in(cluster, user).get("/security").form("/passkeys", name="Phone", password=f"{user}123")
+    )
+
+
+def pay_with_one_prompt(form, device):
+    return form.submit(confirm(form, device) | OWN_PAGE)
+
+
+@pytest.mark.parametrize(
+    ("site", "terms", "opens_wallet"),
+    [
+        ("none", {}, True),
+        ("cross-site", {}, False),
+        ("same-site", {}, False),
+        ("same-origin", {}, False),
+        ("", {}, False),
+        ("none", {"return_url": "http://localhost:8000/thanks"}, False),
+        ("none", {"return_url": "http://localhost:8000/thanks", "payer": "USER"}, False),
+        ("none", {"mandate": MONTHLY}, False),
+    ],
+)
+def test_a_login_to_pay_opens_the_wallet_only_if_no_other_site_is_involved(
+    cluster, newcomer, site, terms, opens_wallet
+):
+    terms = {name: newcomer if value == "USER" else value for name, value in terms.items()}
+    page = scan(payer := Visitor(cluster.url), f"{ask(cluster, **terms)[1]}?wallet", site)
+    assert not payer.cookies
+    assert state(log_in_on(log_in_on(page, newcomer, "mistyped"), newcomer).follow()) == "form"
+    assert is_logged_in(payer) == opens_wallet
+
+
+def test_a_login_at_a_provider_carries_the_pages_decision_about_the_wallet(cluster, provider):
+    for headers, scope in (OWN_PAGE, SESSION_SCOPE_CUSTOMER), ({}, SESSION_SCOPE_APPROVAL):
+        url = (
+            (payer := Visitor(cluster.url)).get("/login/staff", headers, next=ask(cluster)[1], wallet="").location
+        )
+        done = provider.log_in("staff", SimpleNamespace(authorization_url=url, ticket=""), "nobody")
+        with cluster.gateway.intercepting("oidc.CompleteLogin") as sent:
+            payer.get(f"{done.redirect_uri}?code={done.code}&state={done.state}")
+        assert [login.scope for login in sent] == [scope]
+
+
+def test_one_prompt_opens_the_wallet_but_its_lax_cookie_stays_restricted_and_a_logout_ends_both(cluster, newcomer):
+    device, payer = give_passkey(cluster, newcomer), Visitor(cluster.url)
+    with cluster.gateway.intercepting("payments.GetBalance") as lookups:
+        receipt = pay_with_one_prompt(scan(payer, "/to/shop@HDFC").form("/passkey", amount="2"), device)
+    assert (receipt.texts(".balance"), len(lookups)) == (["₹98.00"], 1), "one account needs no choice"
+    for page in (receipt, payer.get(receipt.attribute("main", "data-url"))):
+        assert "₹98.00" in page.follow("a.primary").text
+    [(name, value)] = (cookie for cookie in payer.cookies.items() if cookie[0].startswith("checkout-"))
+    thief = Visitor(cluster.url, {name: value, name.replace("checkout", "session"): value})
+    assert state(thief.get(f"/pay/bob@HDFC~{uuid4()}")) == "unknown"
+    thief.request("POST", f"{ask(cluster)[1]}/passkey?wallet", headers=OWN_PAGE)
+    assert not is_logged_in(thief)
+    copy = payer.copy()
+    receipt.form("/logout").submit()
+    assert not session_cookies(payer)
+    wait_until(lambda: not is_logged_in(copy), "the end of the wallet's session")
+
+
+def test_a_receipt_offers_a_login_instead_of_a_wallet_that_is_closed_or_somebody_elses(cluster, newcomer):
+    for payer in (Visitor(cluster.url), log_in(cluster, "bob")):
+        link = ask(cluster)[1]
+        payer.post(f"{link}/login", user=newcomer, password=f"{newcomer}123")
+        receipt = payer.get(link).form().submit().follow()
+        assert (len(receipt.select("a[href^='/login']")), receipt.select("a[href='/account']")) == (1, [])
+
+
+def test_a_visitor_cannot_pay_a_person_without_seeing_the_name(cluster, newcomer):
+    device, page = give_passkey(cluster, newcomer), scan(Visitor(cluster.url), "/to/bob@HDFC")
+    assert (state(page), page.select("[name=amount], .express")) == ("login_first", [])
+    transfer = f"bob@HDFC~{uuid4()}/passkey?wallet"
+    assert page.visitor.post(f"/send/{transfer}", amount="1").status != 428
+    pay_with_one_prompt(Form(Visitor(cluster.url), f"/pay/{transfer}", {"amount": "1"}), device)
+    assert balance(cluster, f"{newcomer}@ICICI") == 10_000
+    login = page.form("/login/passkey")
+    login.submit(confirm(login, device))
+    assert reload(page).attribute(".payee", "data-kind") == "person"
+
+
+def test_only_a_merchants_transfer_to_a_person_is_a_top_up(cluster, trader, newcomer, visit):
+    name, _, cashier = trader
+    for payer, payee, is_top_up in (
+        (cashier, f"{newcomer}@ICICI", True),
+        (cashier, "bob@HDFC", True),  # The next member in the queue brings the same amount.
+        (cashier, "shop@HDFC", False),
+        (cashier, f"{name}@HDFC", False),
+        (visit("alice"), f"{newcomer}@ICICI", False),
+    ):
+        page = open_transfer(payer, payee)
+        receipt = page.form(amount="5").submit()
+        assert (page.texts(".approval button") == ["Top up"], state(receipt)) == (is_top_up, "receipt")
+        assert receipt.attribute("a.primary", "href") == ("/account/desk" if is_top_up else "/account")
+
+
+def test_a_receipt_whose_balance_cannot_be_read_is_still_a_receipt(cluster, newcomer):
+    form = open_transfer(log_in(cluster, newcomer), "shop@HDFC").form(amount="1")
+    with cluster.gateway.intercepting("payments.GetBalance", error=DeadlineExceeded("too slow")):
+        receipt = form.submit()
+    assert (receipt.status, state(receipt), receipt.select(".balance")) == (200, "receipt", [])
+    assert reload(receipt).texts(".balance") == ["₹99.00"]
+
+
+def test_the_approval_page_does_not_name_the_only_bank(cluster, monkeypatch):
+    monkeypatch.setitem(vars(cluster.options), "banks", ("HDFC",))
+    name = add_user(cluster, "ROLE_CUSTOMER", accounts=[{"bank": "HDFC", "opening_minor": 1000}])
+    wait_until(lambda: not find_user(cluster, name).accounts[0].is_pending, "the account")
+    payer, link = log_in(cluster, name), ask(cluster)[1]
+    pages = [Visitor(cluster.url).get(link), payer.get(link), payer.get(link).form().submit().follow()]
+    for path in ("/to/shop@HDFC", "/to/bob@HDFC"):
+        declined = scan(payer, path).form(amount="99").submit()
+        pages += scan(Visitor(cluster.url), path), declined, declined.form(amount="1").submit()
+    assert [page for page in pages if "HDFC" in page.texts("main")[0]] == []
+
+
 def test_the_permanent_link_of_a_former_merchant_leads_to_an_ordinary_transfer(cluster, trader):
     name, _, _ = trader
-    scan = partial(Visitor(cluster.url).get, f"/to/{name}@HDFC")
-    assert scan().location.startswith("/pay/")
+    open_code = partial(Visitor(cluster.url).get, f"/to/{name}@HDFC")
+    assert open_code().location.startswith("/pay/")
     cluster.run("user", "set", name, "--no-merchant")
-    wait_until(lambda: scan().location.startswith("/send/"), "the console to forget the merchant")
+    wait_until(lambda: open_code().location.startswith("/send/"), "the console to forget the merchant")
 
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_one_prompt_pays_any_code_once_from_an_account_that_covers_it(cluster, trader):
+def test_one_prompt_pays_a_merchants_code_once_from_an_account_that_covers_it(cluster, trader):
     name, _, owner = trader
     device = add_passkey(owner.get("/security").form("/passkeys", name="Phone", password=f"{name}123"))
-    for link in (ask(cluster, "23")[1], *(owner.get(f"/to/{to}@HDFC").location for to in ("shop", "bob"))):
+    for link in (ask(cluster, "23")[1], owner.get("/to/shop@HDFC").location):
         form = (payer := Visitor(cluster.url)).get(link).form(f"{link}/passkey")
         form.fields["amount"] = "21"
         for _ in range(2):
@@ -1078,7 +1211,7 @@ def test_one_prompt_pays_any_code_once_from_an_account_that_covers_it(cluster, t
             assert state(form.submit(confirm(form, device))) == "receipt"
         assert state(payer.get(link)) == "receipt"
     assert form.submit(confirm(form, device), amount="22").status == 403
-    assert balance(cluster, f"{name}@ICICI") == 3500
+    assert balance(cluster, f"{name}@ICICI") == 5600
 
 
 @pytest.mark.parametrize(("method", "action", "amount"), [("pay", "refund", ""), ("authorize", "void", "1")])
@@ -1275,7 +1408,7 @@ def test_a_link_scanner_gets_no_cookie_and_nothing_private(cluster):
 def test_a_mandate_shows_its_limits_and_needs_a_new_login_and_explicit_consent(cluster, visit, amount, headline):
     request, link = ask(cluster, amount, mandate=MONTHLY)
     page = visit("bob").copy().post(link, bank="ICICI", grants_mandate=True).follow()
-    assert (state(page), page.texts("h1 .amount")) == ("login", headline)
+    assert (state(page), page.texts("h1 .amount")) == ("login_first", headline)
     assert re.findall(r"₹(\d)\.00", page.texts(".rows")[0]) == [amount, "5", "8"]
     form = page.form(f"{link}/login", password="bob123").submit().follow().form()
     assert (state(form.submit(grants_mandate=[]).follow()), payments_for(cluster, request)) == ("form", [])

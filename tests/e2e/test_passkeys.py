@@ -63,6 +63,7 @@ def log_in(open_page):
 def pay(page, amount, memo):
     page.goto("/send?payee=bob@HDFC")
     page.get_by_label("Amount").fill(amount)
+    page.get_by_text("Add a memo").click()
     page.get_by_label("Memo").fill(memo)
     button(page, "Pay").click()
 

@@ -17,7 +17,7 @@ from playwright.sync_api import expect
 from standardwebhooks import Webhook
 
 import interbank
-from tests.support.browser import assert_finished, button
+from tests.support.browser import assert_finished, button, unfold_logins
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
@@ -134,6 +134,7 @@ def approve(alice, link):
 def test_a_customer_buys_on_a_phone_and_the_staff_refunds(cluster, shop, open_page):
     page = open_page(cluster, "", shop.url, viewport={"width": 390, "height": 844})
     button(page, "Buy").first.click()
+    unfold_logins(page)
     page.get_by_label("User name").fill("alice")
     page.get_by_label("Password").fill("alice123")
     assert page.url.startswith(f"{cluster.console_url}/pay/")

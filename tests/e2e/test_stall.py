@@ -12,7 +12,7 @@ import pytest
 import segno
 from playwright.sync_api import expect
 
-from tests.support.browser import assert_accessible, button
+from tests.support.browser import assert_accessible, button, unfold_logins
 from tests.support.replicated import ReplicatedCluster
 from tests.support.timing import wait_until
 
@@ -79,6 +79,7 @@ def test_a_member_scans_the_printed_code_and_the_stall_sees_the_same_reference(c
 
     member = open_page(cluster, "", link, **PHONE)
     member.locator("[name=amount]").fill("3,50")
+    unfold_logins(member)
     member.locator("[name=user]").fill("alice")
     member.locator("[name=password]").fill("alice123")
     check_step(member, "03-member-login")
@@ -107,10 +108,10 @@ def test_a_members_code_opens_from_another_site_without_a_second_login_or_an_amo
     expect(cashier.locator("[name=amount]")).to_be_empty()
     expect(button(cashier, "Bezahlen")).to_be_visible()
     follow(cashier.url)
-    expect(cashier.locator("[name=user]")).to_be_visible()
+    expect(cashier.locator("[data-state=login_first]")).to_be_visible()
     cashier.context.clear_cookies(name=re.compile("session-"))
     follow(link)
-    expect(cashier.locator("[name=user]")).to_be_visible()
+    expect(cashier.locator("[data-state=login_first]")).to_be_visible()
 
 
 def test_a_link_from_another_site_opens_a_members_screens_but_none_for_staff(cluster, open_page):
@@ -141,7 +142,7 @@ def test_a_page_that_the_back_button_restores_after_a_logout_asks_for_a_login(cl
     # Chromium does not keep these pages in memory, but WebKit does.
     restore = "dispatchEvent(new PageTransitionEvent('pageshow', {persisted: true})) && document.body.hidden"
     assert page.evaluate(restore)
-    expect(page.locator("[name=user]")).to_be_visible()
+    expect(page.locator("[type=password]")).to_be_attached()
 
 
 def test_a_wallet_at_200_percent_zoom_shows_the_name_and_the_balance_without_scrolling(cluster, open_page):

@@ -82,6 +82,13 @@ def button(page: Page, name: str) -> Locator:
     return page.get_by_role("button", name=name, exact=True)
 
 
+def unfold_logins(page: Page) -> None:
+    """Show the password form and the providers, which the approval page folds."""
+    page.locator("[name=password]:not([type=hidden])").wait_for(state="attached")
+    for summary in page.locator(".other-logins:not([open]) summary").all():
+        summary.click()
+
+
 def is_submission(request: Request) -> bool:
     """Return whether a request sends a form. The click or key press before it may cause a report of activity."""
     return request.method == "POST" and not request.url.endswith("/activity")

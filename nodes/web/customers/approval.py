@@ -21,7 +21,7 @@ from contextlib import suppress
 from functools import lru_cache
 from http import HTTPStatus
 from io import BytesIO
-from typing import Annotated
+from typing import Annotated, Any
 
 import segno
 from fastapi import APIRouter, Depends, Form, Request, Response
@@ -42,6 +42,7 @@ from interbank.models import Balances, describe_role, new_payment_id, require_kn
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.common.tasks import first_to_end
+from nodes.core.passkeys import passkey_host
 from nodes.core.providers import STAFF
 from nodes.http_server.gateway import PasskeyPrompt, cancel_on_disconnect
 from nodes.http_server.problems import Problem, to_problem
@@ -55,8 +56,11 @@ from nodes.web.customers.approval_states import (
     State,
     can_approve,
     choose_state,
+    choose_visitor_state,
     is_declined_transfer,
+    is_top_up,
     keeps_attempt,
+    may_open_wallet,
 )
 from nodes.web.customers.cookies import APPROVAL_PATH, has_timed_out
 from nodes.web.customers.demo_users import working_demo_users
@@ -72,6 +76,7 @@ from nodes.web.customers.sessions import (
     current_session,
     end_session,
     enter_new_session,
+    is_wallet_open,
     list_providers,
     report_activity,
     requires_role_for,
@@ -94,6 +99,7 @@ _PURPOSE_HEADERS = "sec-purpose", "purpose", "x-purpose", "x-moz"
 _payers = FairQueue(64, per_source=8)
 """A crowd of payers waits here. At the gateway, the wait would count against each call's deadline."""
 
+router = APIRouter()
 _routes = APIRouter(prefix="/{link}")
 
 
@@ -137,7 +143,8 @@ async def show(request: Request, console: CurrentConsole, link: _Link) -> Respon
             attempt = attempts.read_attempt(request, link.secret, session)
             order = _to_order(link, session, attempt) if attempt else None
             return await _show_to_customer(request, console, session, link, order)
-    return await show_login(request, console, link)
+    # A camera's scan has the value "none". The page's own reloads do not, as they may follow another site's link.
+    return await show_login(request, console, link, opens_wallet=request.headers.get("sec-fetch-site") == "none")
 
 
 def _is_speculative(request: Request) -> bool:
@@ -160,14 +167,14 @@ async def status(request: Request, console: CurrentConsole, link: _Link, *, wait
                 await cancel_on_disconnect(request, first_to_end(closed, request.app.state.stop.wait()))
         except (TimeoutError, Problem):
             return Response(status_code=HTTPStatus.NO_CONTENT)
-    checkout = await read_checkout(request, console, link)
+    checkout = (await read_checkout(request, console, link)).checkout
     return PlainTextResponse("open" if checkout.status == _OPEN else "closed")
 
 
 @_routes.get("/qr.svg")
 async def qr_code(request: Request, console: CurrentConsole, link: _Link) -> Response:
     """Return the QR code of the link. Drawing it is expensive, and only wide screens show and request it."""
-    checkout = await read_checkout(request, console, link)
+    checkout = (await read_checkout(request, console, link)).checkout
     return Response(_draw_qr_code(checkout.url), media_type="image/svg+xml")
 
 
@@ -218,17 +225,19 @@ async def approve(
     return response
 
 
-@_routes.post("/passkey")
+@router.post(APPROVAL_PATH + "{link}/passkey")
 async def log_in_and_approve(
     request: Request, console: CurrentConsole, link: _Link, form: Annotated[_Entries, Form()]
 ) -> Response:
-    """Log in and pay with one passkey prompt, from the account that the form would have preselected."""
+    """Log in and pay a merchant with one passkey prompt, from the account that the form would have preselected."""
     order = form.to_order(link, console.config.currency)
-    started = await verify_login(request, console, link.url, order)
-    if isinstance(started, Response):
-        return started
-    session = enter_new_session(request, console, started, login := Response())
+    done = await verify_login(request, console, link.url, order)
+    if isinstance(done, Response):
+        return done
+    session = enter_new_session(request, console, done.login, login := Response())
     order.payment_id = new_payment_id()
+    if len(done.accounts) == 1:  # There is nothing to choose, so no bank is asked for a balance.
+        order.payer_account = done.accounts[0]
     try:
         response = await _show_to_customer(request, console, session, link, order)
     except ClientError as error:  # The browser needs the session in order to learn the outcome.
@@ -244,7 +253,6 @@ async def log_out(request: Request, console: CurrentConsole, session: CurrentSes
     return await end_session(request, console, session, redirect(link.url))
 
 
-router = APIRouter()
 for _prefix in (APPROVAL_PATH, SEND_PATH):
     router.include_router(_routes, prefix=_prefix.rstrip("/"))
 
@@ -274,26 +282,37 @@ async def respond_with_error(request: Request, error: Exception) -> Response:  #
     return _page(request, State.WAITING if may_have_paid else State.UNAVAILABLE, link, code=code)
 
 
-async def show_login(
-    request: Request, console: Console, link: Link, code: int = 200, error: str = "", *, user: str = ""
+async def show_login(  # noqa: PLR0913
+    request: Request,
+    console: Console,
+    link: Link,
+    code: int = 200,
+    error: str = "",
+    *,
+    user: str = "",
+    opens_wallet: bool = False,
 ) -> Response:
-    """Show the payment with a login form, and with the button that logs in and pays at once.
+    """Show the payment with the ways to log in, one of which may also pay.
 
     This page is for a visitor who is not logged in as a customer, or who must log in again to grant a mandate.
-    ``code`` is the HTTP status of a failed login, and ``error`` explains the failure.
+    ``code`` is the HTTP status of a failed login, and ``error`` explains the failure. ``opens_wallet`` means
+    that the visitor has come from no other site, so the login opens the wallet too if the payment allows that.
     """
     try:
-        checkout = await read_checkout(request, console, link)
+        seen = await read_checkout(request, console, link)
     except NotFound:
-        checkout = None
+        seen = None
     if (providers := console.providers.get(None)) is None:
         providers = [name for name in await list_providers(request, console) if name != STAFF]
         console.providers[None] = providers
-    form = {"user": user, "error": error, "providers": providers}
-    if checkout is None:  # A recovery may have lost a link that was paid. Only its payer can be shown that.
+    form: dict[str, Any] = {"user": user, "error": error, "providers": providers}
+    form["opens_wallet"] = opens_wallet and seen is not None and may_open_wallet(seen)
+    form["has_passkeys"] = bool(passkey_host(str(request.base_url)))
+    if seen is None:  # A recovery may have lost a link that was paid. Only its payer can be shown that.
         return _page(request, State.UNKNOWN, link, None, 404 if code == 200 else code, offers_login=True, **form)
-    if checkout.status != _OPEN:
-        return _page(request, State.CLOSED, link, checkout, code, offers_login=True, **form)
+    checkout = seen.checkout
+    if (state := choose_visitor_state(checkout, is_in_console=link.is_in_console)) is State.CLOSED:
+        return _page(request, state, link, checkout, code, offers_login=True, **form)
     payee = checkout.payee_account.partition("@")[0]
     working = await working_demo_users(console.gateway, console.config.demo_users)
     offered = [each.name for each in working if describe_role(each.role) == "customer" and each.name != payee]
@@ -302,7 +321,7 @@ async def show_login(
         "has_attempt": attempts.may_have_attempt(request, link.secret),
     }
     is_idle = has_timed_out(request, console.server.tls, link.url)
-    return _page(request, State.LOGIN, link, checkout, code, is_idle=is_idle, **form, **context)
+    return _page(request, state, link, checkout, code, is_idle=is_idle, **form, **context)
 
 
 def _to_order(link: Link, session: Session, attempt: attempts.Attempt) -> pb.ApproveRequest:
@@ -325,7 +344,7 @@ async def _show_to_customer(
             funds = await _read_funds(console, session)
             amount_minor = order.transfer.amount_minor or view.checkout.amount_minor
             order.payer_account = _choose_account(funds, view.checkout, amount_minor)
-        if order and order.payer_account and can_approve(view):
+        if order and order.payer_account not in ("", view.checkout.payee_account) and can_approve(view):
             answer = await _send(request, console, session, order, view)
             if not view.HasField("payment"):
                 view = await _read_view(console, session, link)
@@ -368,21 +387,25 @@ async def _show_state(
         )
         answer = answer._replace(result=Result.DECLINED, reason=PaymentView.from_proto(payment).reason)
         link = link.after_decline()
+    tops_up = link.is_transfer and is_top_up(view, is_from_merchant=bool(session.merchant_name))
     match state:
         case State.RECEIPT:
             if link.is_transfer:
                 checkout.amount_minor, checkout.description = payment.amount_minor, payment.memo
-            # A shop's customer leaves the page within seconds, so the call would be wasted.
-            balance_minor = None if checkout.return_url else await _read_balance(console, session, payment)
-            details = {"payee": view.payee, "payment": payment, "balance_minor": balance_minor}
+            details = {"payee": view.payee, "payment": payment, "is_top_up": tops_up, "balance_minor": None}
+            # A shop's customer leaves within seconds, and a cashier's balance would pass for the member's.
+            if not (checkout.return_url or tops_up):
+                details["balance_minor"] = await _read_balance(console, session, payment)
+                details["has_wallet"] = link.is_in_console or await is_wallet_open(request, console, session.user)
             return _page(request, state, link, checkout, 200, is_new=bool(order), **details)
-        case State.LOGIN:  # a new login, so that no attempt has to keep a password
+        case State.LOGIN_FIRST:  # a new login, so that no attempt has to keep a password
             error = _(_NO_FRESH_LOGIN) if view.cannot_authenticate_afresh else ""
             return await show_login(request, console, link, error=error, user=session.user)
         case State.FORM:
             funds, duplicate = await _read_funds(console, session), answer.duplicate
             context = {
                 "payee": view.payee,
+                "is_top_up": tops_up,
                 "funds": funds,
                 # After a failure, no other account is chosen for the payer.
                 "chosen": account or _choose_account(funds, checkout, checkout.amount_minor),
@@ -460,13 +483,17 @@ def _classify(error: ClientError, order: pb.ApproveRequest) -> Result:
     raise error
 
 
-async def read_checkout(request: Request, console: Console, link: Link) -> pb.Checkout:
-    """Return what a visitor who is not logged in may know of a payment. Raises `ClientError`."""
+async def read_checkout(request: Request, console: Console, link: Link) -> pb.GetCheckoutResponse:
+    """Return what a visitor who is not logged in may know of a payment. Do not change it. Raises `ClientError`."""
+    if cached := console.merchants.get(link.payee):
+        return cached
     query = pb.GetCheckoutRequest(link=link.secret, transfer=link.transfer)
     response = await call_as_visitor(
         request, console, lambda gateway: gateway.checkout.GetCheckout, query, _TIMEOUT_S
     )
-    return response.checkout
+    if link.is_transfer and response.checkout.merchant_name:
+        console.merchants[link.payee] = response
+    return response
 
 
 def _page(
@@ -478,7 +505,7 @@ def _page(
     **context: object,
 ) -> Response:
     context |= {"state": state, "url": link.url if link else "", "checkout": checkout}
-    context |= {"is_transfer": link and link.is_transfer, "is_in_console": link and link.prefix == SEND_PATH}
+    context |= {"is_transfer": link and link.is_transfer, "is_in_console": link and link.is_in_console}
     response = page(request, "approval.html.j2", code, code=code, **context)
     response.headers["Cross-Origin-Opener-Policy"] = "same-origin"  # an opener loses its handle on this window
     response.headers["X-Robots-Tag"] = "noindex, nofollow"

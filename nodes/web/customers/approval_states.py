@@ -3,8 +3,9 @@
 ============== ====================================================== ========================================
 State          What the page shows                                    What moves money
 ============== ====================================================== ========================================
-LOGIN          The payment, to a visitor who must log in.             The button that pays with a passkey.
-FORM           The payment, the payer's funds, and the last failure.  The button that pays.
+LOGIN          A merchant's payment, to a visitor.                    The button that pays with a passkey.
+LOGIN_FIRST    A mandate or a person's account, and only a login.     Nothing.
+FORM           The payment, the payer's funds, and the last failure.  The button that pays or tops up.
 WAITING        That an approval was sent, and has no outcome yet.     Each reload repeats a request's attempt.
 RECEIPT        The payment that this payer has made.                  Nothing.
 CLOSED         That the request is cancelled, expired or used.        Nothing.
@@ -15,6 +16,9 @@ UNKNOWN        That the link is not valid.                            Nothing.
 ============== ====================================================== ========================================
 
 All three ways to move money end in `approval._send`, and a repetition always carries the same idempotency key.
+
+A visitor may not see a person's name, so only FORM pays a person. The button of LOGIN always pays with an approval
+token, with which the gateway pays only merchants.
 """
 
 from enum import StrEnum, auto
@@ -28,6 +32,7 @@ class State(StrEnum):
     """A row of the table above. The value selects a branch of the template, and the page's script reads it."""
 
     LOGIN = auto()
+    LOGIN_FIRST = auto()
     FORM = auto()
     WAITING = auto()
     RECEIPT = auto()
@@ -81,6 +86,28 @@ def is_declined_transfer(view: pb.GetOwnCheckoutResponse, *, is_transfer: bool) 
     return is_transfer and view.payment.outcome == payment_pb2.OUTCOME_DECLINED
 
 
+def is_top_up(view: pb.GetOwnCheckoutResponse, *, is_from_merchant: bool) -> bool:
+    """Return whether a cashier pays a member, which `nodes.core.figures` counts as a top-up."""
+    # A receipt lacks the payee's kind if the payer has run out of lookups.
+    may_be_person = view.payee.kind in (payment_pb2.PAYEE_KIND_PERSON, payment_pb2.PAYEE_KIND_UNSPECIFIED)
+    return is_from_merchant and may_be_person and not view.checkout.merchant_name
+
+
+def may_open_wallet(seen: pb.GetCheckoutResponse) -> bool:
+    """Return whether a payment is known to involve no other site, so that its login need not be restricted."""
+    is_open = seen.checkout.status == pb.PAYMENT_REQUEST_STATUS_OPEN
+    may_return = seen.checkout.return_url or seen.names_payer or not is_open  # The last two hide a return URL.
+    return not (may_return or seen.checkout.HasField("mandate"))
+
+
+def choose_visitor_state(checkout: pb.Checkout, *, is_in_console: bool) -> State:
+    """Return the state for a visitor who is not logged in. The console's pages, under /send/, can pay anybody."""
+    if checkout.status != pb.PAYMENT_REQUEST_STATUS_OPEN:
+        return State.CLOSED
+    pays_at_once = checkout.merchant_name and not (is_in_console or checkout.HasField("mandate"))
+    return State.LOGIN if pays_at_once else State.LOGIN_FIRST
+
+
 def choose_state(view: pb.GetOwnCheckoutResponse, result: Result, *, is_transfer: bool) -> State:
     """Return the state for a customer who is logged in, given a ``view`` that is newer than the ``result``."""
     if view.payment.outcome == payment_pb2.OUTCOME_COMMITTED:
@@ -92,7 +119,7 @@ def choose_state(view: pb.GetOwnCheckoutResponse, result: Result, *, is_transfer
         return State.CLOSED
     if view.is_for_another_payer:
         return State.ANOTHER_PAYER
-    return State.LOGIN if view.needs_fresh_authentication else State.FORM
+    return State.LOGIN_FIRST if view.needs_fresh_authentication else State.FORM
 
 
 def keeps_attempt(view: pb.GetOwnCheckoutResponse, result: Result) -> bool:

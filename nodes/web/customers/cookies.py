@@ -11,9 +11,10 @@ still valid can be exchanged for a cookie with a later deadline. Once the newest
 expired too.
 
 The console's cookie is SameSite=Strict, so a browser does not send it when following a link from a shop. The
-approval page therefore has a second cookie, which is SameSite=Lax. Logging in to the console sets both cookies,
-and logging in on the approval page sets only the second. The second cookie always contains an approval token,
-which the gateway accepts only for the calls that the approval page needs.
+approval page therefore has a second cookie, which is SameSite=Lax. The second cookie always contains an approval
+token, which the gateway accepts only for the calls that the approval page needs. Logging in to the console sets
+both cookies. Logging in on the approval page sets only the second, unless the payer has come from no other site
+and will be sent to none (`nodes.web.customers.approval_states.may_open_wallet`).
 
 A device cookie outlasts the session. The console only stores it, and the gateway verifies it.
 """
@@ -110,12 +111,8 @@ def has_timed_out(request: Request, tls: Tls, page: str) -> bool:
 
 
 def delete_cookie(request: Request, response: Response, tls: Tls) -> None:
-    """Tell the browser to delete its session cookies.
-
-    On the approval page, only that page's cookie is deleted. On any other page, both cookies are deleted.
-    """
-    if _kind_for(request.url.path) == "session":
-        cookie_jar.delete_cookie(request, response, _name("session", tls))
+    """Tell the browser to delete both of its session cookies."""
+    cookie_jar.delete_cookie(request, response, _name("session", tls))
     cookie_jar.delete_cookie(request, response, _name("checkout", tls))
 
 

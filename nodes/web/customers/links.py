@@ -39,6 +39,11 @@ class Link(NamedTuple):
         return not self.secret
 
     @property
+    def is_in_console(self) -> bool:
+        """Whether the page uses the console's session, as opposed to the approval session."""
+        return self.prefix == SEND_PATH
+
+    @property
     def transfer(self) -> DirectTransfer | None:
         """The transfer without its amount, or None for a payment request."""
         return DirectTransfer(payment_id=self.payment_id, payee_account=self.payee) if self.is_transfer else None

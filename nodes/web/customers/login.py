@@ -13,7 +13,7 @@ from nodes.web.customers.i18n import _
 from nodes.web.customers.links import APPROVAL_PAGE, SEND_PATH, parse_link
 from nodes.web.customers.pages import redirect
 from nodes.web.customers.problems import localize
-from nodes.web.customers.sessions import login_page, start_session
+from nodes.web.customers.sessions import asks_for_wallet, login_page, start_session
 from nodes.web.customers.state import Console, CurrentConsole
 from nodes.web.customers.targets import allowed_target
 
@@ -26,7 +26,7 @@ router = APIRouter()
 @router.post(APPROVAL_PATH + "{link}/login")
 @router.post(SEND_PATH + "{link}/login")
 async def log_in(request: Request, console: CurrentConsole, user: _Field = "", password: _Field = "") -> Response:
-    """Log in at the gateway. A session that starts under /pay/ is valid only for the pages there.
+    """Log in at the gateway. Under /pay/, the session is restricted unless the form asks for the wallet.
 
     The server's check of the Origin header prevents other sites from logging a browser in.
     """
@@ -38,11 +38,13 @@ async def log_in(request: Request, console: CurrentConsole, user: _Field = "", p
     try:
         return await start_session(request, console, login, redirect(allowed_target(target)))
     except ClientError as error:
-        return await show_failure(request, console, target, error, user=user)
+        return await show_failure(
+            request, console, target, error, user=user, opens_wallet=asks_for_wallet(request)
+        )
 
 
 async def show_failure(
-    request: Request, console: Console, target: str, error: ClientError, *, user: str = ""
+    request: Request, console: Console, target: str, error: ClientError, *, user: str = "", opens_wallet: bool
 ) -> Response:
     """Show the login form for the page ``target`` again, with the reason why the login has failed.
 
@@ -52,5 +54,7 @@ async def show_failure(
     is_explained = isinstance(error, Rejected | Unauthenticated) or error.retry_after_s
     message = problem.detail if is_explained else _("you cannot be logged in at the moment; try again shortly")
     if APPROVAL_PAGE.fullmatch(target):
-        return await approval.show_login(request, console, parse_link(target), problem.status, message, user=user)
+        return await approval.show_login(
+            request, console, parse_link(target), problem.status, message, user=user, opens_wallet=opens_wallet
+        )
     return await login_page(request, console, target, problem.status, message, user=user)

@@ -35,6 +35,7 @@ from nodes.web.customers.pages import page, redirect
 from nodes.web.customers.problems import TRANSLATED
 from nodes.web.customers.sessions import (
     adopt_session,
+    asks_for_wallet,
     login_scope,
     refuse_if_passkeys_only,
     source_address,
@@ -47,6 +48,8 @@ _COOKIE_LIFETIME_S = 6 * TICKET_LIFETIME_S
 """The cookie outlasts the ticket, so that a browser that returns too late is still sent to the right page."""
 _COMPLETED = "completed"
 """Replaces the ticket in the cookie of a login that has succeeded."""
+_WALLET = ":wallet"
+"""Ends the cookie of a login on the approval page that opens the wallet too."""
 _FIRST_PASSKEY = "/security?add=passkey"
 """The target of a login that the user makes to add a first passkey."""
 
@@ -56,7 +59,7 @@ router = APIRouter(prefix="/login/{provider}")
 @router.get("")
 async def begin(request: Request, console: CurrentConsole, provider: _Provider) -> Response:
     """Send the browser to the provider. The parameter ``next`` is the page to return to."""
-    target = allowed_target(request.query_params.get("next", ""))
+    target, opens_wallet = allowed_target(request.query_params.get("next", "")), asks_for_wallet(request)
     # A hostile provider needs no click to complete a login, so a link from elsewhere leads to the buttons.
     if request.headers.get("sec-fetch-site", "same-origin") != "same-origin":
         return redirect(target if APPROVAL_PAGE.fullmatch(target) else f"/login?{urlencode({'next': target})}")
@@ -66,10 +69,11 @@ async def begin(request: Request, console: CurrentConsole, provider: _Provider) 
         with console.gateway.connect() as gateway:
             begun = await gateway.oidc.BeginLogin(order, metadata=_metadata(request), timeout=deadlines.login_s)
     except ClientError as error:
-        return await show_failure(request, console, target, error)
+        return await show_failure(request, console, target, error, opens_wallet=opens_wallet)
     response = redirect(begun.authorization_url)
     name = _cookie_name(provider, dict(parse_qsl(urlsplit(begun.authorization_url).query))["state"])
-    cookie_jar.start_flow(request, response, name, _encode_login(begun.ticket, target), _COOKIE_LIFETIME_S)
+    login = _encode_login(begun.ticket, target, opens_wallet=opens_wallet)
+    cookie_jar.start_flow(request, response, name, login, _COOKIE_LIFETIME_S)
     return response
 
 
@@ -78,7 +82,7 @@ async def complete(request: Request, console: CurrentConsole, provider: _Provide
     """Ask the gateway to redeem the provider's code, and return to the page where the login began."""
     parameters = request.query_params
     name = _cookie_name(provider, parameters.get("state", ""))
-    ticket, target = _decode_login(cookie_jar.get_cookie(request, name))
+    ticket, target, opens_wallet = _decode_login(cookie_jar.get_cookie(request, name))
     if ticket == _COMPLETED:
         return _continue_to(request, target)
     order = pb.CompleteLoginRequest(
@@ -88,7 +92,7 @@ async def complete(request: Request, console: CurrentConsole, provider: _Provide
         code=parameters.get("code", ""),
         state=parameters.get("state", ""),
         issuer=parameters.get("iss", ""),
-        scope=login_scope(console, target),
+        scope=login_scope(console, target, opens_wallet=opens_wallet),
         passkey_origin=_origin(request) if target == _FIRST_PASSKEY else "",
     )
     try:
@@ -105,7 +109,7 @@ async def complete(request: Request, console: CurrentConsole, provider: _Provide
         with console.gateway.connect() as gateway:
             done = await gateway.oidc.CompleteLogin(order, metadata=_metadata(request), timeout=deadlines.login_s)
     except ClientError as error:
-        return await show_failure(request, console, target, error)
+        return await show_failure(request, console, target, error, opens_wallet=opens_wallet)
     csrf_token = secrets.token_hex(32)
     if done.passkey_options:
         form = {"user": done.login.user, "options": done.passkey_options, "csrf_token": csrf_token}
@@ -127,16 +131,16 @@ def _cookie_name(provider: str, state: str) -> str:
     return cookie_jar.flow_cookie_name("login", f"{provider} {state}")
 
 
-def _encode_login(ticket: str, target: str) -> str:
-    return f"{ticket}:{urlsafe_b64encode(target.encode()).decode().rstrip('=')}"
+def _encode_login(ticket: str, target: str, *, opens_wallet: bool = False) -> str:
+    return f"{ticket}:{urlsafe_b64encode(target.encode()).decode().rstrip('=')}{_WALLET if opens_wallet else ''}"
 
 
-def _decode_login(value: str) -> tuple[str, str]:
-    """Return the ticket and the target in a login's cookie, or "" and "/" if it is missing or damaged."""
-    ticket, _colon, encoded = value.partition(":")
+def _decode_login(value: str) -> tuple[str, str, bool]:
+    """Return the arguments of `_encode_login`, or "", "/" and False if the cookie is missing or damaged."""
+    ticket, _colon, encoded = value.removesuffix(_WALLET).partition(":")
     with suppress(ValueError):
-        return ticket, allowed_target(urlsafe_b64decode(f"{encoded}==").decode())
-    return "", "/"
+        return ticket, allowed_target(urlsafe_b64decode(f"{encoded}==").decode()), value.endswith(_WALLET)
+    return "", "/", False
 
 
 def _require_audience(console: Console, provider: str) -> None:

@@ -12,7 +12,6 @@ from fastapi.responses import JSONResponse
 from interbank import ClientError, Rejected, ResourceExhausted, Unauthenticated
 from interbank.v1 import passkey_pb2 as pb
 from interbank.v1.checkout_pb2 import ApproveRequest
-from interbank.v1.payment_pb2 import LoginResponse
 from nodes.http_server.gateway import PasskeyPrompt
 from nodes.http_server.problems import Problem
 from nodes.rpc.context import PASSKEY_CREDENTIAL_KEY
@@ -22,6 +21,7 @@ from nodes.web.customers.problems import localize
 from nodes.web.customers.sessions import (
     CurrentSession,
     adopt_session,
+    asks_for_wallet,
     call_as_visitor,
     login_scope,
 )
@@ -42,15 +42,15 @@ async def log_in(request: Request, console: CurrentConsole) -> Response:
     Errors are returned as problem documents.
     """
     target = allowed_target(request.query_params.get("next", ""))
-    started = await verify_login(request, console, target)
-    if isinstance(started, Response):
-        return started
-    return adopt_session(request, console, started, JSONResponse({"next": target}), target)
+    done = await verify_login(request, console, target)
+    if isinstance(done, Response):
+        return done
+    return adopt_session(request, console, done.login, JSONResponse({"next": target}), target)
 
 
 async def verify_login(
     request: Request, console: Console, target: str, approval: ApproveRequest | None = None
-) -> LoginResponse | Response:
+) -> pb.CompletePasskeyLoginResponse | Response:
     """Return a new session for the page ``target``, or the problem document that explains a failure.
 
     Raises `PasskeyPrompt` if the request has no credential. The same signature also confirms ``approval``.
@@ -62,10 +62,9 @@ async def verify_login(
                 request, console, lambda gateway: gateway.passkeys.BeginPasskeyLogin, query
             )
             raise PasskeyPrompt("get", begun.challenge.options)
-        login = pb.CompletePasskeyLoginRequest(
-            credential=credential, scope=login_scope(console, target), approval=approval
-        )
-        done = await call_as_visitor(
+        scope = login_scope(console, target, opens_wallet=asks_for_wallet(request))
+        login = pb.CompletePasskeyLoginRequest(credential=credential, scope=scope, approval=approval)
+        return await call_as_visitor(
             request, console, lambda gateway: gateway.passkeys.CompletePasskeyLogin, login
         )
     except (Rejected, ResourceExhausted, Unauthenticated) as error:
@@ -74,7 +73,6 @@ async def verify_login(
         return Problem(
             503, "unavailable", _("you cannot be logged in at the moment: try again shortly")
         ).to_response()
-    return done.login
 
 
 @router.post(f"{_SECURITY}/passkeys")

@@ -33,8 +33,7 @@ async def open_permanent_link(request: Request, console: CurrentConsole, account
     if (link := _new_link(account)) is None:
         raise NotFound("this payment link is not valid")
     with suppress(ClientError):  # The page under /send/ waits for the gateway, and can pay anybody.
-        if link.payee in console.merchants or (await read_checkout(request, console, link)).merchant_name:
-            console.merchants.setdefault(link.payee, True)
+        if (await read_checkout(request, console, link)).checkout.merchant_name:
             return redirect(link._replace(prefix=APPROVAL_PATH).url)
     if await is_cookie_withheld(request, console):
         return page(request, "logged_in.html.j2", target=link.url)

@@ -262,22 +262,36 @@ async def is_cookie_withheld(request: Request, console: Console) -> bool:
     """
     if request.method == "GET" and request.headers.get("sec-fetch-site") == "cross-site":
         with suppress(ClientError):
-            session = _find_session(cookies.read_cookie(request, console.server.tls, cookies.APPROVAL_PATH))
-            session.host = source_address(request)
-            await session.confirm(console)
-            return session.role == "customer"
+            return (await _confirm_cookie(request, console, cookies.APPROVAL_PATH)).role == "customer"
     return False
 
 
 def enter_new_session(
     request: Request, console: Console, started: pb.LoginResponse, response: Response
 ) -> Session:
-    """Like `adopt_session`, but return the session, in which the rest of this request then runs."""
-    cookie = request.state.cookie = cookies.Cookie(started.token, secrets.token_hex(32), _idle_deadline_s(console))
+    """Like `adopt_session`, but return the approval page's session, in which the rest of this request runs."""
+    cookie = cookies.Cookie(started.approval_token, secrets.token_hex(32), _idle_deadline_s(console))
+    request.state.cookie, request.state.has_new_wallet = cookie, started.token != started.approval_token
     adopt_session(request, console, started, response, request.url.path, csrf_token=cookie.csrf_token)
     session = request.state.session = _find_session(cookie)
     session.host = source_address(request)
     _forward_credential(request)
+    return session
+
+
+async def is_wallet_open(request: Request, console: Console, user: str) -> bool:
+    """Return whether the console's pages would open for ``user`` without a login. If in doubt, return False."""
+    if getattr(request.state, "has_new_wallet", False):
+        return True
+    with suppress(ClientError):
+        return (await _confirm_cookie(request, console, "/")).user == user
+    return False
+
+
+async def _confirm_cookie(request: Request, console: Console, path: str) -> Session:
+    session = _find_session(cookies.read_cookie(request, console.server.tls, path))
+    session.host = source_address(request)
+    await session.confirm(console)
     return session
 
 
@@ -319,10 +333,19 @@ def requires_role_for(rpc: str) -> params.Depends:
     return params.Depends(check)
 
 
-def login_scope(console: Console, path: str) -> pb.SessionScope.ValueType:
+def asks_for_wallet(request: Request) -> bool:
+    """Return whether a login on the approval page is to open the wallet too.
+
+    That page decides, and adds the parameter ``wallet`` to its forms. The parameter needs no signature, because it
+    counts only in a request from this site, and whoever has the credentials could also log in at /login.
+    """
+    return "wallet" in request.query_params and request.headers.get("sec-fetch-site") == "same-origin"
+
+
+def login_scope(console: Console, path: str, *, opens_wallet: bool) -> pb.SessionScope.ValueType:
     """Return the scope of a login for the page at ``path``. The gateway enforces it."""
     if path.startswith(cookies.APPROVAL_PATH):
-        return pb.SESSION_SCOPE_APPROVAL
+        return pb.SESSION_SCOPE_CUSTOMER if opens_wallet else pb.SESSION_SCOPE_APPROVAL
     is_for_customers = console.config.customers_only or path.startswith(SEND_PATH)
     return pb.SESSION_SCOPE_CUSTOMER if is_for_customers else pb.SESSION_SCOPE_UNSPECIFIED
 
@@ -338,7 +361,7 @@ async def start_session(
 ) -> Response:
     """Log in at the gateway, and return ``response`` with the session's cookies. Raises `ClientError`."""
     refuse_if_passkeys_only(console)
-    login.scope = login_scope(console, request.url.path)
+    login.scope = login_scope(console, request.url.path, opens_wallet=asks_for_wallet(request))
     device_token = cookies.read_device_token(request, console.server.tls, login.user)
     with console.gateway.connect() as gateway:
         metadata = (FORWARDED_FOR_KEY, source_address(request)), (DEVICE_TOKEN_KEY, device_token)
@@ -362,10 +385,11 @@ def adopt_session(
     """
     request_notes().user = started.user
     tokens = {"/": started.token, cookies.APPROVAL_PATH: started.approval_token}
-    if path.startswith(cookies.APPROVAL_PATH):
+    if started.token == started.approval_token:  # The login had the approval scope.
         del tokens["/"]
+    own_path = cookies.APPROVAL_PATH if path.startswith(cookies.APPROVAL_PATH) else "/"
     for page_path, token in tokens.items():
-        in_form = csrf_token if token == started.token else ""
+        in_form = csrf_token if page_path == own_path else ""
         cookie = cookies.Cookie(token, in_form or secrets.token_hex(32), _idle_deadline_s(console))
         cookies.write_cookie(request, response, console.server.tls, cookie, page_path)
         session = _find_session(cookie)
@@ -453,7 +477,7 @@ async def log_out(request: Request, console: CurrentConsole, session: CurrentSes
 
 
 async def end_session(request: Request, console: Console, session: Session, response: Response) -> Response:
-    """End a session, and return ``response`` with the session's cookies deleted.
+    """End a session, and return ``response`` with the console's and the approval page's cookies deleted.
 
     The console stops accepting the session immediately. The logout at the gateway is retried in the background if
     the gateway is unavailable.

@@ -6,6 +6,7 @@ from typing import Annotated
 from cachetools import TTLCache
 from fastapi import Depends, Request
 
+from interbank.v1.checkout_pb2 import GetCheckoutResponse
 from nodes.http_server.gateway import Gateway
 from nodes.http_server.server import WebServer
 from nodes.web.customers.link_watcher import LinkWatcher
@@ -25,8 +26,10 @@ class Console:
     links: LinkWatcher = field(default_factory=LinkWatcher, kw_only=True)
     providers: TTLCache[None, list[str]] = field(default_factory=lambda: TTLCache(1, _CACHE_S), kw_only=True)
     """The login providers that the approval page offers."""
-    merchants: TTLCache[str, bool] = field(default_factory=lambda: TTLCache(1024, _CACHE_S), kw_only=True)
-    """The accounts that belong to merchants, among those whose printed codes have just been scanned."""
+    merchants: TTLCache[str, GetCheckoutResponse] = field(
+        default_factory=lambda: TTLCache(1024, _CACHE_S), kw_only=True
+    )
+    """What visitors see of the merchants whose printed codes have just been scanned, by account."""
 
     @property
     def waiting_proposals(self) -> int | None:

@@ -170,8 +170,11 @@ class Shoppers:
 
     async def pay_at_stall(self, browser: Browser, amount: str) -> None:
         """Open the shop's printed code, and pay ``amount``, which is in major units."""
+        browser.headers["Sec-Fetch-Site"] = "none"  # A camera opens the page, so the login opens the wallet too.
         page = await browser.visit(f"/to/{self.shop_account}", "login")
-        await browser.visit(f"{page.url.path}/passkey", "receipt", amount=amount)
+        browser.headers["Sec-Fetch-Site"] = "same-origin"
+        [action] = re.findall(r'action="(/pay/[^"]+/passkey[^"]*)"', page.text)
+        await browser.visit(action, "receipt", amount=amount)
 
     async def _keep_buying(self, number: int, until_s: float, samples: Samples) -> None:
         while True:

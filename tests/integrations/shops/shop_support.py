@@ -31,7 +31,7 @@ from interbank.names import PeerKind
 from interbank.tls import TlsFiles
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.lab.harness.cluster import ClusterHandle
-from tests.support.browser import button
+from tests.support.browser import button, unfold_logins
 from tests.support.credentials import Authority
 from tests.support.failpoints import held_at
 from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster
@@ -328,6 +328,7 @@ class ShopCluster(RunningCluster):
 
 def log_in_to_approve(page: Page) -> None:
     """Log alice in on the approval page, which then shows its button for paying."""
+    unfold_logins(page)
     page.get_by_label("User name").fill("alice")
     page.get_by_label("Password").fill("alice123")
     button(page, "Log in").click()

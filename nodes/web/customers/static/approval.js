@@ -6,6 +6,7 @@ const TIMEOUT_MS = 30000;
 const RETURN_MS = 5000;
 const main = () => document.querySelector("main");
 const button = () => document.querySelector("[data-processing]");
+const isOpen = () => ["login", "login_first", "form"].includes(main().dataset.state);
 const entries = () => document.querySelectorAll("[name=amount], [name=memo]");
 let arming, returning, longPoll, isSent = false, hasTried = false;
 
@@ -32,9 +33,17 @@ function syncEntry(input, isTyped) {
   }
 }
 
+// The other logins become the main thing if this browser cannot use a passkey.
+function dropPasskeys() {
+  for (const part of document.querySelectorAll(".express, .passkey-login, .choice, .other-logins summary")) part.hidden = true;
+  document.querySelector(".other-logins")?.setAttribute("open", "");
+}
+
 function start() {
+  if (!window.PublicKeyCredential) dropPasskeys();
   for (const input of entries()) {
     syncEntry(input, false);
+    if (input.value) input.closest("details")?.setAttribute("open", ""); // No memo is sent unseen.
     input.addEventListener("input", () => syncEntry(input, true));
   }
   longPoll?.abort();
@@ -85,7 +94,7 @@ async function approve(form, label) {
 // Fetched rather than reloaded, so that the page outlasts an outage of its own server.
 async function refresh() {
   const { state, url } = main().dataset;
-  if (state === "login" || state === "form") {
+  if (isOpen()) {
     if (document.hidden || "transfer" in main().dataset) return;
     longPoll = new AbortController();
     const status = await fetchLive(`${url}/status?wait=true`, { signal: longPoll.signal }, TIMEOUT_MS);
@@ -96,7 +105,7 @@ async function refresh() {
 }
 
 function poll(lastAt = performance.now()) {
-  const delay = ["login", "form"].includes(main().dataset.state) ? lastAt + STATUS_MS - performance.now() : RETRY_MS;
+  const delay = isOpen() ? lastAt + STATUS_MS - performance.now() : RETRY_MS;
   setTimeout(() => {
     const startedAt = performance.now();
     refresh().catch(() => {}).then(() => poll(startedAt));

@@ -28,7 +28,7 @@ def view(status=OPEN, **fields):
         (view(PAID, payment=COMMITTED), Result.UNKNOWN, State.RECEIPT, False),
         (view(PAID), Result.DECLINED, State.CLOSED, False),
         (view(is_for_another_payer=True), Result.NOT_SENT, State.ANOTHER_PAYER, False),
-        (view(needs_fresh_authentication=True), Result.NOT_SENT, State.LOGIN, False),
+        (view(needs_fresh_authentication=True), Result.NOT_SENT, State.LOGIN_FIRST, False),
     ],
 )
 def test_a_request_keeps_its_attempt_for_as_long_as_it_may_move_money(seen, result, state, is_kept):
