@@ -122,7 +122,10 @@ def test_a_customer_logs_in_at_the_bank_and_approves_and_must_type_the_password_
     page.get_by_role("button", name=re.compile("^Pay .*250.00")).click()
     expect(page.get_by_role("heading", name=re.compile("You paid .*250.00"))).to_be_visible()
     expect(page.get_by_text("carol@HDFC")).to_be_visible()
-    page.goto("/account")  # a login on the approval page opens nothing else
+    page.get_by_role("link", name="Go to your account").click()
+    expect(page.locator(".purse")).to_be_visible()
+    page.context.clear_cookies(name=re.compile("session-"))
+    page.goto("/account")
     log_in(page, "Log in with HDFC", "c-1001", is_first=False)
     expect(page).to_have_url(f"{cluster.console_url}/account")
 
