@@ -1135,6 +1135,13 @@ def test_one_prompt_opens_the_wallet_but_its_lax_cookie_stays_restricted_and_a_l
     wait_until(lambda: not is_logged_in(copy), "the end of the wallet's session")
 
 
+def test_one_prompt_asks_for_the_balances_of_several_accounts_only_once(cluster, trader):
+    form = scan(Visitor(cluster.url), "/to/shop@HDFC").form("/passkey", amount="2")
+    device = give_passkey(cluster, trader[0])
+    with cluster.gateway.intercepting("payments.GetBalance") as lookups:
+        assert (pay_with_one_prompt(form, device).texts(".balance"), len(lookups)) == (["₹18.00"], 1)
+
+
 def test_a_receipt_offers_a_login_instead_of_a_wallet_that_is_closed_or_somebody_elses(cluster, newcomer):
     for payer in (Visitor(cluster.url), log_in(cluster, "bob")):
         link = ask(cluster)[1]
@@ -1203,12 +1210,13 @@ def test_the_permanent_link_of_a_former_merchant_leads_to_an_ordinary_transfer(c
 def test_one_prompt_pays_a_merchants_code_once_from_an_account_that_covers_it(cluster, trader):
     name, _, owner = trader
     device = add_passkey(owner.get("/security").form("/passkeys", name="Phone", password=f"{name}123"))
-    for link in (ask(cluster, "23")[1], owner.get("/to/shop@HDFC").location):
+    for link, left in (ask(cluster, "23")[1], "₹77.00"), (owner.get("/to/shop@HDFC").location, "₹56.00"):
         form = (payer := Visitor(cluster.url)).get(link).form(f"{link}/passkey")
         form.fields["amount"] = "21"
         for _ in range(2):
             payer.cookies.clear()  # The first response is lost.
-            assert state(form.submit(confirm(form, device))) == "receipt"
+            receipt = form.submit(confirm(form, device))
+            assert (state(receipt), receipt.texts(".balance")) == ("receipt", [left])
         assert state(payer.get(link)) == "receipt"
     assert form.submit(confirm(form, device), amount="22").status == 403
     assert balance(cluster, f"{name}@ICICI") == 5600

@@ -339,7 +339,7 @@ async def _show_to_customer(
 ) -> Response:
     """Send ``order`` if the payment can still be approved, and show the state that results."""
     async with wait_in(_payers, session.user):
-        view, answer = await _read_view(console, session, link), Answer(Result.NOT_SENT)
+        view, answer, funds = await _read_view(console, session, link), Answer(Result.NOT_SENT), None
         if order and not order.payer_account:
             funds = await _read_funds(console, session)
             amount_minor = order.transfer.amount_minor or view.checkout.amount_minor
@@ -348,6 +348,9 @@ async def _show_to_customer(
             answer = await _send(request, console, session, order, view)
             if not view.HasField("payment"):
                 view = await _read_view(console, session, link)
+            elif funds and (before_minor := _find_available(funds, order.payer_account)) is not None:
+                # The banks were asked just before this payment, and asking again is a large part of its cost.
+                answer = answer._replace(balance_minor=before_minor - view.payment.amount_minor)
         link, view = await _follow_retries(console, session, link, view)
         response = await _show_state(request, link, view, order, answer)
     if attempts.may_have_attempt(request, link.secret) and not keeps_attempt(view, answer.result):
@@ -395,7 +398,7 @@ async def _show_state(
             details = {"payee": view.payee, "payment": payment, "is_top_up": tops_up, "balance_minor": None}
             # A shop's customer leaves within seconds, and a cashier's balance would pass for the member's.
             if not (checkout.return_url or tops_up):
-                details["balance_minor"] = await _read_balance(console, session, payment)
+                details["balance_minor"] = await _read_balance(console, session, payment, answer)
                 details["has_wallet"] = link.is_in_console or await is_wallet_open(request, console, session.user)
             return _page(request, state, link, checkout, 200, is_new=bool(order), **details)
         case State.LOGIN_FIRST:  # a new login, so that no attempt has to keep a password
@@ -425,13 +428,18 @@ async def _read_funds(console: Console, session: Session, timeout_s: float | Non
     return Balances.from_proto(response)
 
 
-async def _read_balance(console: Console, session: Session, payment: payment_pb2.Payment) -> int | None:
+async def _read_balance(
+    console: Console, session: Session, payment: payment_pb2.Payment, answer: Answer
+) -> int | None:
     """Return what is available in the account that has paid, or None. No failure may hide a receipt."""
-    with suppress(ClientError):
-        for balance in (await _read_funds(console, session, _BALANCE_TIMEOUT_S)).balances:
-            if balance.account == payment.payer_account:
-                return balance.available_minor
-    return None
+    if answer.balance_minor is None:
+        with suppress(ClientError):
+            return _find_available(await _read_funds(console, session, _BALANCE_TIMEOUT_S), payment.payer_account)
+    return answer.balance_minor
+
+
+def _find_available(funds: Balances, account: str) -> int | None:
+    return next((balance.available_minor for balance in funds.balances if balance.account == account), None)
 
 
 def _choose_account(funds: Balances, checkout: pb.Checkout, amount_minor: int) -> str:

@@ -68,6 +68,8 @@ class Answer(NamedTuple):
     result: Result
     reason: str = ""
     duplicate: payment_pb2.Payment | None = None
+    balance_minor: int | None = None
+    """What a committed payment has left in the payer's account, if that is known without asking the bank."""
 
     @property
     def failure(self) -> str:
