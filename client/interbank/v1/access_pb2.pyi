@@ -121,8 +121,8 @@ class _ScopeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumType
     SCOPE_PAY: _Scope.ValueType  # 6
     """Allows looking up payees, and sending payments and creating authorizations, up to the key's daily limit."""
     SCOPE_TILL: _Scope.ValueType  # 7
-    """Makes the key a till, which can only ask for an amount, cancel its own requests, call `FeedService.WatchTill`
-    and revoke itself. Only `ApiKeyService.PairTill` creates a key with this scope.
+    """Makes the key a till, which can only ask for an amount, cancel its own requests, undo its last sale, call
+    `FeedService.WatchTill` and revoke itself. Only `ApiKeyService.PairTill` creates a key with this scope.
     """
     SCOPE_PAIRING: _Scope.ValueType  # 8
     """Makes the key a pairing code, which can only call `ApiKeyService.PairTill`. Only a merchant can create such a
@@ -148,8 +148,8 @@ SCOPE_WEBHOOKS: Scope.ValueType  # 5
 SCOPE_PAY: Scope.ValueType  # 6
 """Allows looking up payees, and sending payments and creating authorizations, up to the key's daily limit."""
 SCOPE_TILL: Scope.ValueType  # 7
-"""Makes the key a till, which can only ask for an amount, cancel its own requests, call `FeedService.WatchTill`
-and revoke itself. Only `ApiKeyService.PairTill` creates a key with this scope.
+"""Makes the key a till, which can only ask for an amount, cancel its own requests, undo its last sale, call
+`FeedService.WatchTill` and revoke itself. Only `ApiKeyService.PairTill` creates a key with this scope.
 """
 SCOPE_PAIRING: Scope.ValueType  # 8
 """Makes the key a pairing code, which can only call `ApiKeyService.PairTill`. Only a merchant can create such a

@@ -893,6 +893,50 @@ class CancelPaymentRequestResponse(google.protobuf.message.Message):
 Global___CancelPaymentRequestResponse: typing_extensions.TypeAlias = CancelPaymentRequestResponse
 
 @typing.final
+class UndoSaleRequest(google.protobuf.message.Message):
+    """The request message of `UndoSale`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: builtins.int
+    request_id: builtins.str
+    """The `request_id` that the caller sent to `CreatePaymentRequest`. Required."""
+    def __init__(
+        self,
+        *,
+        request_id: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["request_id", b"request_id"]) -> None: ...
+
+Global___UndoSaleRequest: typing_extensions.TypeAlias = UndoSaleRequest
+
+@typing.final
+class UndoSaleResponse(google.protobuf.message.Message):
+    """The response message of `UndoSale`. It does not identify the payer."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    OUTCOME_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    REPLAYED_FIELD_NUMBER: builtins.int
+    outcome: interbank.v1.payment_pb2.Outcome.ValueType
+    """Whether the refund was committed or declined."""
+    reason: interbank.v1.payment_pb2.DeclineReason.ValueType
+    """Why the refund was declined. It is not set if the refund was committed."""
+    replayed: builtins.bool
+    """True if an earlier call made this refund."""
+    def __init__(
+        self,
+        *,
+        outcome: interbank.v1.payment_pb2.Outcome.ValueType = ...,
+        reason: interbank.v1.payment_pb2.DeclineReason.ValueType = ...,
+        replayed: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["outcome", b"outcome", "reason", b"reason", "replayed", b"replayed"]) -> None: ...
+
+Global___UndoSaleResponse: typing_extensions.TypeAlias = UndoSaleResponse
+
+@typing.final
 class GetCheckoutRequest(google.protobuf.message.Message):
     """The request message of `GetCheckout`."""
 

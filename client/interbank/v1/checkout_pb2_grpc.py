@@ -56,6 +56,11 @@ class CheckoutServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_checkout__pb2.CancelPaymentRequestRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_checkout__pb2.CancelPaymentRequestResponse.FromString,
                 _registered_method=True)
+        self.UndoSale = channel.unary_unary(
+                '/interbank.v1.CheckoutService/UndoSale',
+                request_serializer=interbank_dot_v1_dot_checkout__pb2.UndoSaleRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_checkout__pb2.UndoSaleResponse.FromString,
+                _registered_method=True)
         self.GetCheckout = channel.unary_unary(
                 '/interbank.v1.CheckoutService/GetCheckout',
                 request_serializer=interbank_dot_v1_dot_checkout__pb2.GetCheckoutRequest.SerializeToString,
@@ -158,6 +163,24 @@ class CheckoutServiceServicer(object):
 
         - `NOT_FOUND`: the caller has no such payment request.
         - `UNAVAILABLE`: the request is just expiring, or the gateway's records are incomplete. Retry the call.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UndoSale(self, request, context):
+        """Refunds the whole payment of a payment request to its payer, within two minutes of that payment. A till can
+        undo only its own last paid sale. The refund's metadata then contains the till's name, under `undone_at_till`.
+        A merchant who has a passkey must confirm the call, as for `PaymentService.Refund`.
+
+        The gateway derives the refund's idempotency key, so a sale is refunded at most once. A retry reports a refund
+        that has committed, even after the two minutes. After a decline, the next call makes a new attempt.
+
+        Errors:
+
+        - `NOT_FOUND`: the caller has no such payment request.
+        - `FAILED_PRECONDITION` with the reason `NOT_UNDOABLE`: the request is unpaid, a limit above is exceeded, a part
+        of the payment has been refunded in another way, or 20 attempts were declined.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -282,6 +305,11 @@ def add_CheckoutServiceServicer_to_server(servicer, server):
                     servicer.CancelPaymentRequest,
                     request_deserializer=interbank_dot_v1_dot_checkout__pb2.CancelPaymentRequestRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_checkout__pb2.CancelPaymentRequestResponse.SerializeToString,
+            ),
+            'UndoSale': grpc.unary_unary_rpc_method_handler(
+                    servicer.UndoSale,
+                    request_deserializer=interbank_dot_v1_dot_checkout__pb2.UndoSaleRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_checkout__pb2.UndoSaleResponse.SerializeToString,
             ),
             'GetCheckout': grpc.unary_unary_rpc_method_handler(
                     servicer.GetCheckout,
@@ -434,6 +462,33 @@ class CheckoutService(object):
             '/interbank.v1.CheckoutService/CancelPaymentRequest',
             interbank_dot_v1_dot_checkout__pb2.CancelPaymentRequestRequest.SerializeToString,
             interbank_dot_v1_dot_checkout__pb2.CancelPaymentRequestResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UndoSale(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.CheckoutService/UndoSale',
+            interbank_dot_v1_dot_checkout__pb2.UndoSaleRequest.SerializeToString,
+            interbank_dot_v1_dot_checkout__pb2.UndoSaleResponse.FromString,
             options,
             channel_credentials,
             insecure,

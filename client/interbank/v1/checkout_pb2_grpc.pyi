@@ -101,6 +101,22 @@ _CheckoutServiceCancelPaymentRequestType = typing_extensions.TypeVar(
     ],
 )
 
+_CheckoutServiceUndoSaleType = typing_extensions.TypeVar(
+    '_CheckoutServiceUndoSaleType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.checkout_pb2.UndoSaleRequest,
+        interbank.v1.checkout_pb2.UndoSaleResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.checkout_pb2.UndoSaleRequest,
+        interbank.v1.checkout_pb2.UndoSaleResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.checkout_pb2.UndoSaleRequest,
+        interbank.v1.checkout_pb2.UndoSaleResponse,
+    ],
+)
+
 _CheckoutServiceGetCheckoutType = typing_extensions.TypeVar(
     '_CheckoutServiceGetCheckoutType',
     grpc.UnaryUnaryMultiCallable[
@@ -229,7 +245,7 @@ _CheckoutServiceRevokeMandateType = typing_extensions.TypeVar(
     ],
 )
 
-class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestType, _CheckoutServiceGetPaymentRequestType, _CheckoutServiceListPaymentRequestsType, _CheckoutServiceCancelPaymentRequestType, _CheckoutServiceGetCheckoutType, _CheckoutServiceCheckLinksType, _CheckoutServiceGetOwnCheckoutType, _CheckoutServiceApproveType, _CheckoutServiceChargeType, _CheckoutServiceGetMandateType, _CheckoutServiceListMandatesType, _CheckoutServiceRevokeMandateType]):
+class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestType, _CheckoutServiceGetPaymentRequestType, _CheckoutServiceListPaymentRequestsType, _CheckoutServiceCancelPaymentRequestType, _CheckoutServiceUndoSaleType, _CheckoutServiceGetCheckoutType, _CheckoutServiceCheckLinksType, _CheckoutServiceGetOwnCheckoutType, _CheckoutServiceApproveType, _CheckoutServiceChargeType, _CheckoutServiceGetMandateType, _CheckoutServiceListMandatesType, _CheckoutServiceRevokeMandateType]):
     """Lets merchants create payment requests and charge mandates, and lets payers approve requests and revoke
     mandates. The gateway serves it.
     """
@@ -251,6 +267,10 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.checkout_pb2.CancelPaymentRequestRequest,
             interbank.v1.checkout_pb2.CancelPaymentRequestResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.checkout_pb2.UndoSaleRequest,
+            interbank.v1.checkout_pb2.UndoSaleResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.checkout_pb2.GetCheckoutRequest,
@@ -303,6 +323,10 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.checkout_pb2.CancelPaymentRequestRequest,
             interbank.v1.checkout_pb2.CancelPaymentRequestResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.checkout_pb2.UndoSaleRequest,
+            interbank.v1.checkout_pb2.UndoSaleResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.checkout_pb2.GetCheckoutRequest,
@@ -384,6 +408,21 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
 
     - `NOT_FOUND`: the caller has no such payment request.
     - `UNAVAILABLE`: the request is just expiring, or the gateway's records are incomplete. Retry the call.
+    """
+
+    UndoSale: _CheckoutServiceUndoSaleType
+    """Refunds the whole payment of a payment request to its payer, within two minutes of that payment. A till can
+    undo only its own last paid sale. The refund's metadata then contains the till's name, under `undone_at_till`.
+    A merchant who has a passkey must confirm the call, as for `PaymentService.Refund`.
+
+    The gateway derives the refund's idempotency key, so a sale is refunded at most once. A retry reports a refund
+    that has committed, even after the two minutes. After a decline, the next call makes a new attempt.
+
+    Errors:
+
+    - `NOT_FOUND`: the caller has no such payment request.
+    - `FAILED_PRECONDITION` with the reason `NOT_UNDOABLE`: the request is unpaid, a limit above is exceeded, a part
+      of the payment has been refunded in another way, or 20 attempts were declined.
     """
 
     GetCheckout: _CheckoutServiceGetCheckoutType
@@ -475,6 +514,10 @@ CheckoutServiceAsyncStub: typing_extensions.TypeAlias = CheckoutServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.checkout_pb2.CancelPaymentRequestRequest,
         interbank.v1.checkout_pb2.CancelPaymentRequestResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.checkout_pb2.UndoSaleRequest,
+        interbank.v1.checkout_pb2.UndoSaleResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.checkout_pb2.GetCheckoutRequest,
@@ -581,6 +624,26 @@ class CheckoutServiceServicer(metaclass=abc.ABCMeta):
 
         - `NOT_FOUND`: the caller has no such payment request.
         - `UNAVAILABLE`: the request is just expiring, or the gateway's records are incomplete. Retry the call.
+        """
+
+    @abc.abstractmethod
+    def UndoSale(
+        self,
+        request: interbank.v1.checkout_pb2.UndoSaleRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.checkout_pb2.UndoSaleResponse, collections.abc.Awaitable[interbank.v1.checkout_pb2.UndoSaleResponse]]:
+        """Refunds the whole payment of a payment request to its payer, within two minutes of that payment. A till can
+        undo only its own last paid sale. The refund's metadata then contains the till's name, under `undone_at_till`.
+        A merchant who has a passkey must confirm the call, as for `PaymentService.Refund`.
+
+        The gateway derives the refund's idempotency key, so a sale is refunded at most once. A retry reports a refund
+        that has committed, even after the two minutes. After a decline, the next call makes a new attempt.
+
+        Errors:
+
+        - `NOT_FOUND`: the caller has no such payment request.
+        - `FAILED_PRECONDITION` with the reason `NOT_UNDOABLE`: the request is unpaid, a limit above is exceeded, a part
+          of the payment has been refunded in another way, or 20 attempts were declined.
         """
 
     @abc.abstractmethod

@@ -652,8 +652,11 @@ class WatchTillRequest(google.protobuf.message.Message):
 
     SHIFT_STARTED_AT_FIELD_NUMBER: builtins.int
     REQUEST_ID_FIELD_NUMBER: builtins.int
+    SALE_ONLY_FIELD_NUMBER: builtins.int
     request_id: builtins.str
     """The `request_id` that this till sent to `CreatePaymentRequest` for its current sale, if there is one."""
+    sale_only: builtins.bool
+    """If true, the response omits `payments` and the shift, and so does not change with the stall's other payments."""
     @property
     def shift_started_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """The start of the shift. The time of the pairing is used instead if this time is earlier or is omitted."""
@@ -663,9 +666,10 @@ class WatchTillRequest(google.protobuf.message.Message):
         *,
         shift_started_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         request_id: builtins.str = ...,
+        sale_only: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["shift_started_at", b"shift_started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["request_id", b"request_id", "shift_started_at", b"shift_started_at"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["request_id", b"request_id", "sale_only", b"sale_only", "shift_started_at", b"shift_started_at"]) -> None: ...
 
 Global___WatchTillRequest: typing_extensions.TypeAlias = WatchTillRequest
 
@@ -700,6 +704,7 @@ class WatchTillResponse(google.protobuf.message.Message):
     SHIFT_FIELD_NUMBER: builtins.int
     SALE_FIELD_NUMBER: builtins.int
     PAYER_NAMES_FIELD_NUMBER: builtins.int
+    OWN_TRANSACTION_IDS_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name that the owner gave the till."""
     merchant_name: builtins.str
@@ -735,8 +740,13 @@ class WatchTillResponse(google.protobuf.message.Message):
     @property
     def payer_names(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
         """Maps the transaction ID of each of `payments` to the payer's merchant name or shortened display name, if there
-        is one. Such a payment has no `payer_account`. Only the web console receives these names.
+        is one. Such a payment has no `payer_account`. Only the web console receives these names. With
+        `sale_only`, the map contains the payer of `sale` instead.
         """
+
+    @property
+    def own_transaction_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The transaction IDs of those `payments` that paid a request of this till."""
 
     def __init__(
         self,
@@ -750,8 +760,9 @@ class WatchTillResponse(google.protobuf.message.Message):
         shift: Global___GetDailySalesResponse.Total | None = ...,
         sale: interbank.v1.checkout_pb2.PaymentRequest | None = ...,
         payer_names: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        own_transaction_ids: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["sale", b"sale", "shift", b"shift", "shift_started_at", b"shift_started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["banks", b"banks", "merchant_name", b"merchant_name", "name", b"name", "payer_names", b"payer_names", "payments", b"payments", "sale", b"sale", "shift", b"shift", "shift_started_at", b"shift_started_at", "unavailable_banks", b"unavailable_banks"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["banks", b"banks", "merchant_name", b"merchant_name", "name", b"name", "own_transaction_ids", b"own_transaction_ids", "payer_names", b"payer_names", "payments", b"payments", "sale", b"sale", "shift", b"shift", "shift_started_at", b"shift_started_at", "unavailable_banks", b"unavailable_banks"]) -> None: ...
 
 Global___WatchTillResponse: typing_extensions.TypeAlias = WatchTillResponse

@@ -22,6 +22,7 @@ from nodes.common.clock import clock
 from nodes.common.limits import LeakyBuckets, source_of
 from nodes.core.api_keys import ApiKey, KeyStatus
 from nodes.core.registry import User
+from nodes.core.roles import Scope
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import RunQuery
 from nodes.gateway.registry.live import LiveRegistry
@@ -133,7 +134,9 @@ class ApiKeyVerifier:
         if now_s - self._stored_at_s.get(key_id, 0) >= _STORE_USE_INTERVAL_S:
             self._stored_at_s[key_id] = now_s
             self._query(partial(self._store_uses, user.name))  # the call does not wait for it
-        bank_token = self._tokens.api_key_bank_token(user.name, user.role, key.scopes, now, user.enrolled_by)
+        # A bank sees a till's undo as an ordinary refund. Only the gateway has the records to enforce its limits.
+        scopes = (Scope.REFUNDS,) if Scope.TILL in key.scopes else key.scopes
+        bank_token = self._tokens.api_key_bank_token(user.name, user.role, scopes, now, user.enrolled_by)
         return Principal(user.name, user.role, key_id, bank_token, key.scopes)
 
     def recheck(self) -> None:

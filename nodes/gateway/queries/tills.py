@@ -18,6 +18,7 @@ from nodes.gateway.queries.sales import DailySales
 from nodes.gateway.queries.views import (
     describe_payments,
     describe_requests,
+    find_endings,
     find_merchant_names,
     find_person_names,
 )
@@ -53,6 +54,10 @@ async def read_till(
             if created and created.transaction.kind is Kind.REQUEST:
                 [described] = await describe_requests(state.store, [created], base_url)
                 view.sale.CopyFrom(conceal_payer(caller, described))
+                if request.sale_only and view.sale.payment_transaction_id:
+                    paid = (await find_endings(state.store, [sale])).values()
+                    view.payer_names.update(await find_merchant_names(state.store, paid, owner))
+                    view.payer_names.update(await find_person_names(state.store, paid, owner))
         return key.created_at_us
 
     async def choose(_: GatewayStore, read: Sequence[Decision]) -> list[Decision]:
@@ -64,12 +69,16 @@ async def read_till(
             view.payer_names.update(names)
         for decision, payment in zip(found, await describe_payments(store, found, owner), strict=True):
             _VISIBLE.MergeMessage(payment, shown := view.payments.add())
+            if decision.transaction.till_id == till.api_key_id:
+                view.own_transaction_ids.append(payment.transaction_id)
             if payment.transaction_id in names:
                 shown.ClearField("payer_account")
             if decision.transaction.kind is Kind.PAYMENT and not decision.transaction.request_key:
                 shown.memo = payment.memo  # Any other memo is the merchant's own text.
 
     paired_at_us = await engine.query(add_stall)
+    if request.sale_only:
+        return view
     query = terms.user_query(owner, terms.by_payee(owner), lambda it: it.is_committed and it.kind in REFUNDABLE)
     find = searching(replace(query, decided_from_us=paired_at_us))
     await read_page(engine, ListPaymentsRequest(), owner, find, choose, add_payments)

@@ -293,6 +293,7 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
         for rpc in (
             "CreatePaymentRequest",
             "CancelPaymentRequest",
+            "UndoSale",
             "GetOwnCheckout",
             "Approve",
             "Charge",

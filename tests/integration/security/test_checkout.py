@@ -39,6 +39,7 @@ def valid(target):
     return {
         "CreatePaymentRequest": {"request_id": str(uuid4()), **ASKED},
         **{method: {"request_id": request.request_id} for method in ("GetPaymentRequest", "CancelPaymentRequest")},
+        "UndoSale": {"request_id": paid.request_id},
         "ListPaymentRequests": {},
         "ListMandates": {},
         "CheckLinks": {"links": [request.url]},
@@ -74,6 +75,7 @@ ROWS = [
     ("ListPaymentRequests", MERCHANT, {"page_token": "1; DROP TABLE x"}, INVALID),
     ("ListPaymentRequests", MERCHANT, {"status": 9}, INVALID),
     ("CancelPaymentRequest", PAYER, {}, NOT_FOUND),
+    ("UndoSale", PAYER, {}, NOT_FOUND),
     *((method, PAYER, {"link": guess}, NOT_FOUND) for method in ("GetCheckout", "GetOwnCheckout", "Approve")),
     ("CheckLinks", PAYER, {"links": lambda links: links * 251}, INVALID),
     ("Approve", STRANGER, {}, DENIED),

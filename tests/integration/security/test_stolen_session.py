@@ -42,7 +42,7 @@ ORIGIN = "https://pay.example"
 TERMS = {"per_charge_minor": 5, "per_period_minor": 50, "period": checkout_pb2.PERIOD_DAY}
 CHALLENGED = "a challenge"
 PAIR, WATCH, ASK = "ApiKeyService/PairTill", "FeedService/WatchTill", "CheckoutService/CreatePaymentRequest"
-CANCEL = "CheckoutService/CancelPaymentRequest"
+CANCEL, UNDO = "CheckoutService/CancelPaymentRequest", "CheckoutService/UndoSale"
 NEW_CODE = {"name": "Lena", "scopes": ["SCOPE_PAIRING"], "expires_in": {"seconds": 600}}
 
 
@@ -228,7 +228,8 @@ def alice(gateway):
     _, second = gateway.add_passkey(first.login.token, device)
     new_key = {"name": "Shop", "scopes": ["SCOPE_READ"], "password": "alice123"}
     key = gateway.ask(first.login.token, "ApiKeyService/CreateApiKey", device, **new_key).api_key
-    own_request = payment_request("alice")
+    own_request, sale = payment_request("alice"), gateway.ask(first.login.token, ASK, **payment_request("alice"))
+    gateway.ask(bob, "CheckoutService/Approve", **approval("bob", sale.payment_request.url))
     return SimpleNamespace(
         login=first.login,
         old_token=old,
@@ -237,6 +238,7 @@ def alice(gateway):
             ("PaymentService/Pay", payment()),
             ("PaymentService/Authorize", payment()),
             ("PaymentService/Refund", {**new_id(), "original_id": paid}),
+            (UNDO, {"request_id": sale.payment_request.request_id}),
             ("PaymentService/Capture", {**new_id(), "original_id": holds[0].transaction_id}),
             ("PaymentService/Void", {**new_id(), "original_id": holds[1].transaction_id}),
             ("CheckoutService/Charge", {**new_id(), "mandate_id": received, "amount_minor": 5}),
@@ -294,7 +296,7 @@ def new_code(gateway, cafe):
 
 def test_a_till_and_its_code_are_denied_every_other_method(gateway, cafe):
     till = gateway.ask(new_code(gateway, cafe), PAIR).secret
-    for key, allowed in (new_code(gateway, cafe), {PAIR}), (till, {WATCH, ASK, CANCEL}):
+    for key, allowed in (new_code(gateway, cafe), {PAIR}), (till, {WATCH, ASK, CANCEL, UNDO}):
         for rpc in sorted(gateway.rules.keys() - WITHOUT_SESSION - allowed):
             assert (rpc, gateway.call(key, rpc).code) == (rpc, CODE.PERMISSION_DENIED)
 

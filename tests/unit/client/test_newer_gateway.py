@@ -51,7 +51,7 @@ CALLS = ORDERS | {
     "WatchEvents": lambda client: client.events(follow=True),
     "GetStatements": lambda client: client.statements(),
 }
-NOT_CALLED = {"WatchTill", "WatchUserEvents", "FindOutcomes", "GetCurrentApiKey"}
+NOT_CALLED = {"WatchTill", "UndoSale", "WatchUserEvents", "FindOutcomes", "GetCurrentApiKey"}
 """The functions that decode the results of PayMany and ListApiKeys also decode those of the last two."""
 NOT_SHOWN = {"interbank.v1.ListSessionsResponse.role"}
 SERVICES = [
