@@ -275,8 +275,7 @@ def test_every_kind_of_live_page_replaces_a_silent_connection_and_shows_what_it_
         home = open_page(cluster, "shop", f"{proxy.url}/account")
         expect(sales := home.get_by_label("Today").locator("strong").first).to_contain_text("₹")
         sales_before = sales.inner_text()
-        stall = open_page(cluster, "shop", f"{proxy.url}/account/receive")
-        stall.locator("[name=amount]").fill("12")
+        stall = open_page(cluster, "shop", f"{proxy.url}/account/receive/payments")
         alice.pay("alice@HDFC", "shop@HDFC", "1", "INR", memo="before the silence")
         expect(stall.locator(".live")).to_contain_text("before the silence")
         expect(sales).not_to_have_text(sales_before)
@@ -292,7 +291,6 @@ def test_every_kind_of_live_page_replaces_a_silent_connection_and_shows_what_it_
             expect(page.locator(".live")).to_contain_text("₹7.31")
             expect(page.locator("#connection")).to_be_empty()
         expect(sales).not_to_have_text(sales_before)
-        expect(stall.locator("[name=amount]")).to_have_value("12")
         expect(rival.locator("h1")).to_have_text("You have not paid", timeout=90_000)  # after its long poll
 
 

@@ -70,6 +70,7 @@ def test_a_stall_that_nobody_touches_outlasts_the_timeout(cluster, open_page):
     stall, later = open_page(cluster, "shop", "/account/receive"), open_page(cluster, "shop", "/account")
     expect(later.get_by_text(EXPLANATION)).to_be_visible()
     cluster.shell("charlie", "pay shop@HDFC 1 from ICICI memo tea")
+    stall.get_by_role("link", name="Incoming payments").click()
     expect(stall.locator(".received")).to_contain_text("tea")
     assert stall.request.get("/activity").ok
 

@@ -473,8 +473,8 @@ def test_a_sale_keeps_its_id_after_a_mistake_or_a_lost_response_and_gets_one_cod
     assert form.submit(amount="much").status == 400
     with cluster.gateway.losing_responses("checkout.CreatePaymentRequest"):
         assert form.submit().status == 503
-    path = form.submit().location
-    assert stall.get(path.replace("?", "/live?")).select("#sale .qr-code")
+    assert stall.get("/account/receive").select("#screen .qr-code")
+    assert form.submit().follow().select("#screen .qr-code")
     assert [request.amount_minor for request in client.payment_requests()] == [400]
 
 
@@ -526,56 +526,100 @@ def sell(screen, amount):
     return screen.form(amount=amount).submit().follow()
 
 
+def press(screen, action):
+    return screen.form(action).submit().follow()
+
+
+def sale_state(screen):
+    return screen.attribute("#screen", "data-state")
+
+
 def open_codes(client):
     return {request.amount_minor: request.url for request in client.payment_requests() if request.status == "open"}
 
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_a_new_code_cancels_the_previous_one_of_the_same_phone_from_whichever_page(counter):
+def test_a_phone_shows_its_open_sale_on_every_page_instead_of_starting_another(counter):
     client, start = counter
     other_phone = start.visitor.copy()
+    other_phone.cookies.delete(next(name for name in other_phone.cookies if name.startswith("sale-")))
     sell(other_phone.get(str(start.response.url)), "99")
-    first = sell(start, "35")
-    form = first.form(amount="3.50")
+    form = start.form(amount="35")
     assert [form.submit(amount=text).status for text in ("much", "0", "", "9" * 17)] == [400] * 4
+    for screen in (sell(start, "35"), sell(start, "3.50"), reload(start)):
+        assert (sale_state(screen), screen.texts(".amount"), screen.select("[name=amount]")) == (
+            "open",
+            ["₹35.00"],
+            [],
+        )
     assert open_codes(client).keys() == {9900, 3500}
-    assert form.submit().location == form.submit().location
-    assert open_codes(client).keys() == {9900, 350}
-    for amount, earlier_page in enumerate([first, start], 1):
-        latest = sell(reload(earlier_page), amount)
-        assert open_codes(client).keys() == {9900, 100 * amount}
-    latest.visitor.cookies.delete(next(name for name in latest.visitor.cookies if name.startswith("sale-")))
-    sell(latest, "3")
-    assert open_codes(client).keys() == {9900, 300}
+    assert press(screen, "/cancel").select("#cancelled")
+    assert (sale_state(sell(start, "1")), open_codes(client).keys()) == ("new", {9900})
 
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_a_payment_that_the_screen_has_not_shown_is_reported_instead_of_a_new_code(cluster, counter):
-    client, start = counter
-    form = sell(start, "35").form(amount="3.50")
+def test_a_sale_that_is_paid_before_its_cancellation_stays_paid_until_its_own_page_moves_on(
+    cluster, trader, counter
+):
+    (name, _, _), (client, start) = trader, counter
+    code = sell(start, "35")
+    cluster.alice.pay("alice@ICICI", f"{name}@HDFC", "35", "INR")
+    status = code.attribute(".live", "hx-sse:connect")
+    assert (sale_state(reload(code)), code.visitor.get(status).select("#reload")) == ("open", [])
     cluster.alice.approve(open_codes(client)[3500], "alice@ICICI")
-    for _ in range(2):
-        screen = form.submit().follow()
-        assert ("35.00" in screen.texts("#already-paid")[0], open_codes(client)) == (True, {})
-    assert "alice" not in screen.texts("#already-paid")[0]
-    assert not sell(screen, "1").select("#already-paid")
-    cluster.alice.approve(open_codes(client)[100], "alice@ICICI")
-    assert sell(reload(start), "2").select("#sale .qr-code")
+    assert code.visitor.get(status).select("#reload")
+    first = press(code, "/cancel")
+    assert [sale_state(screen) for screen in (first, reload(start), sell(start, "1"))] == ["paid"] * 3
+    sell(press(first, "/next"), "2")
+    assert sale_state(press(first, "/next")) == "open"
+    cluster.alice.approve(open_codes(client)[200], "alice@ICICI")
+    assert press(first, "/next").texts(".is-paid .amount") == ["₹2.00"]
 
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_no_new_code_exists_until_the_previous_one_is_known_to_be_cancelled(cluster, counter):
+def test_an_expired_code_gives_way_to_the_next_amount(counter, monkeypatch):
+    _, start = counter
+    monkeypatch.setattr("nodes.web.customers.sale._CODE_LIFETIME_S", 1)
+    start.form(amount="35").submit()
+    wait_until(lambda: reload(start).select("#expired"), "the expiry")
+    assert sale_state(reload(start)) == "new"
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_a_sale_stays_on_the_screen_until_it_is_known_to_be_cancelled(cluster, counter):
     client, start = counter
-    form, method = sell(start, "35").form(amount="3.50"), "checkout.CancelPaymentRequest"
+    form, method = sell(start, "35").form("/cancel"), "checkout.CancelPaymentRequest"
     with cluster.gateway.intercepting(method, error=NotStarted("the gateway is unavailable")):
-        assert (form.submit().status, list(open_codes(client))) == (503, [3500])
+        assert (form.submit().status, sale_state(reload(start))) == (503, "open")
     with cluster.gateway.losing_responses(method):
         assert (form.submit().status, list(open_codes(client))) == (503, [])
-    assert form.submit().follow().select("#sale .qr-code")
+    assert sale_state(sell(form.submit().follow(), "3.50")) == "open"
     assert list(open_codes(client)) == [350]
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_an_undo_from_the_amount_screen_reports_a_decline_and_survives_a_lost_response(cluster, trader, counter):
+    (name, _, _), (client, start) = trader, counter
+    sell(start, "35")
+    paid = cluster.alice.approve(open_codes(client)[3500], "alice@ICICI").transaction_id
+    form = press(reload(start), "/next").form("/undo")
+    freeze = f"{name}@HDFC", "--reason", "case 12"
+    cluster.run("account", "freeze", *freeze)
+    assert form.submit().status == 402
+    cluster.run("account", "unfreeze", *freeze)
+    with cluster.gateway.losing_responses("checkout.UndoSale"):
+        assert form.submit().status == 503
+    screen = form.submit().follow()
+    assert (sale_state(screen), screen.select(".undo"), len(screen.select("#last-sale"))) == ("new", [], 1)
+    owner = log_in(cluster, name)
+    [refund] = owner.get(f"/payments/{paid}").texts("dd br + a")
+    for page in (owner.get("/account"), owner.get(f"/payments/{refund}")):
+        assert (HOSTILE in "".join(page.texts(".undo"))) == (start.response.url.path == "/till")
 
 
 @pytest.mark.slow
@@ -590,13 +634,13 @@ def test_a_pairing_link_needs_a_confirmation_and_replaces_neither_a_login_nor_a_
     assert member.post("/till/pair", token=second, is_confirmed="true").status == 409
     for token, status in (first, 404), ("é", 404), (second, 200):
         assert Visitor(cluster.url).post("/till/pair", token=token).status == status
-    for path in ("/till", "/till/shift", "/till/leave"):
+    for path in ("/till", "/till/cancel", "/till/undo", "/till/next", "/till/shift", "/till/leave"):
         assert_refused(member.post(path), 403, "csrf")
     with cluster.gateway.down():
         page = member.get("/till", HTML)
     assert (page.status, "refresh" in page.headers, "gateway.internal" in page.text) == (503, True, False)
     assert len(stall.get("/account/tills").select(".tills li")) == 2
-    screen.form("/till/leave").submit()
+    screen.follow("[href='/till/payments']").form("/till/leave").submit()
     assert len(stall.get("/account/tills").select(".tills li")) == 1
     assert (member.get("/till").status, is_logged_in(member)) == (401, True)
 
@@ -622,17 +666,22 @@ def test_a_stall_sees_a_payers_short_name_on_every_page_and_its_till_sees_no_use
     anna = add_user(cluster, "ROLE_CUSTOMER", accounts=accounts, display_name="Anna Schmidt")
     wait_until(lambda: not find_user(cluster, anna).accounts[0].is_pending, "the account")
     with cluster.client(anna) as member:
-        paid = member.pay(f"{anna}@HDFC", f"{name}@HDFC", "1", "INR").transaction_id
-    details, till = stall.get(f"/payments/{paid}"), phone.get("/till")
+        for screen in (stall.get("/account/receive"), phone.get("/till")):
+            sell(screen, "0.50")
+            paid = member.approve(open_codes(client)[50], f"{anna}@HDFC").transaction_id
+    tick = phone.get("/till")
+    details, till = stall.get(f"/payments/{paid}"), phone.get("/till/payments")
     for page, selector in (
         (details, "#summary"),
         (details, ".order"),
         (stall.get("/account/statement", first="2020-01-01"), "td.title"),
-        (stall.get("/account/receive"), ".received"),
+        (stall.get("/account/receive"), ".payer"),
+        (stall.get("/account/receive/payments"), ".received"),
+        (tick, ".payer"),
         (till, ".received"),
     ):
         assert ("Anna S." in " ".join(page.texts(selector)), "Schmidt" in page.text) == (True, False), selector
-    assert (anna in till.text, paid in till.text) == (False, False)
+    assert (anna in till.text + tick.text, paid in till.text + tick.text) == (False, False)
     declined = client.pay(f"{name}@HDFC", f"{anna}@HDFC", "999", "INR").transaction_id
     for path in (f"/payments/{declined}", "/account/statement?output=xml&bank=HDFC"):
         assert "Anna S." not in stall.get(path).text
@@ -1494,7 +1543,7 @@ def test_the_wallet_leads_back_to_the_till_only_on_a_paired_phone(cluster, trade
     phone = log_in(cluster, "bob")
     assert not phone.get("/account").select("[href='/till']")
     phone.post("/till/pair", token=pairing_code(name, stall), is_confirmed="true")
-    phone.get("/account").follow("[href='/till']").form("/till/leave").submit()
+    phone.get("/account").follow("[href='/till']").follow("[href='/till/payments']").form("/till/leave").submit()
     assert not phone.get("/account").select("[href='/till']")
 
 

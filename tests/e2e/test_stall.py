@@ -19,6 +19,7 @@ from tests.support.timing import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 PHONE = {"viewport": {"width": 390, "height": 700}, "locale": "de-DE"}
+SMALL = {"width": 375, "height": 553}
 ZOOMED = {"width": 195, "height": 350}
 
 
@@ -58,13 +59,11 @@ def read_minor(element):
 
 
 def assert_received(stall, member, amount):
-    """Require that the stall sees the member's payment, and can start the next sale, without scrolling."""
+    """Require that the stall sees the member's payment without scrolling."""
     newest = stall.locator(".received li").first
     expect(newest.locator(".short-reference")).to_have_text(member.locator(".short-reference").inner_text())
     expect(newest).to_contain_text(amount)
-    for element in (newest, button(stall, "Code zeigen")):
-        expect(element).to_be_in_viewport(ratio=1)
-    expect(stall.locator("[name=amount]")).to_be_empty()
+    expect(newest).to_be_in_viewport(ratio=1)
 
 
 def test_a_member_scans_the_printed_code_and_the_stall_sees_the_same_reference(cluster, open_page, stall):
@@ -172,43 +171,104 @@ def test_a_mistyped_payee_can_be_corrected_from_the_approval_page(cluster, open_
     expect(member.locator("[data-kind=merchant]")).to_contain_text("shop@HDFC")
 
 
-def test_a_one_time_code_gives_way_to_its_payment_and_to_the_next_sale(cluster, open_page, stall):
-    member = open_page(cluster, "bob", **PHONE)
-    for _ in range(2):
-        stall.locator("[name=amount]").fill("4,20")
-        button(stall, "Code zeigen").click()
-        expect(stall.locator(".qr-code")).to_be_in_viewport(ratio=1)
-        check_step(stall, "08-stall-code")
-        with cluster.client("shop") as shop:
-            link = shop.payment_request(stall.url.rpartition("=")[2]).url
-        assert_shows_code(stall, link)
-        member.goto(link)
-        check_step(member, "09-member-approval")
-        member.locator("form.approval .primary").click()
-        assert_received(stall, member, "4,20 €")
-        expect(stall.locator(".qr-code")).to_have_count(0)
-        check_step(member, "10-member-approved")
-        check_step(stall, "11-stall-paid")
+COUNT_TONES = """
+    window.tones = 0;
+    const start = OscillatorNode.prototype.start;
+    OscillatorNode.prototype.start = function (when) {
+        window.tones += this.context.state === "running";
+        start.call(this, when);
+    };
+"""
 
 
-@pytest.mark.parametrize("has_scripts", [True, False])
-def test_a_correction_cancels_the_code_or_reports_that_it_was_paid_meanwhile(cluster, open_page, has_scripts):
-    stall = open_page(cluster, "shop", "/account/receive", java_script_enabled=has_scripts, **PHONE)
-    with cluster.client("shop") as shop, cluster.client("alice") as alice:
-        for amount in ("35,00", "3,50"):
-            stall.locator("[name=amount]").fill(amount)
-            button(stall, "Code zeigen").click()
-            expect(stall.locator("#sale")).to_contain_text(amount)
-        corrected, mistyped, *_ = shop.payment_requests()
-        assert (corrected.status, mistyped.status) == ("open", "cancelled")
-        stall.locator("[name=amount]").fill("3")
-        alice.approve(corrected.url, "alice@HDFC")
-    expect(stall.locator("#sale")).to_have_count(0 if has_scripts else 1)
+def check_screen(page, state, name):
+    """Require that the sale screen reaches a state, and fits a small phone without scrolling."""
+    expect(page.locator("#screen")).to_have_attribute("data-state", state)
+    check_step(page, name)
+    page.set_viewport_size(SMALL)
+    if folder := os.environ.get("SCREENSHOTS"):
+        page.screenshot(path=Path(folder, f"{name}-small.png"))
+    assert page.evaluate("document.documentElement.scrollHeight <= innerHeight"), name
+
+
+def sell(page, shop, amount):
+    """Show a code, and return its link."""
+    expect(page.locator("[name=amount]")).to_be_focused()
+    page.keyboard.type(amount)
+    button(page, "Code zeigen").click()
+    expect(page.locator(".qr-code")).to_be_visible()
+    assert_shows_code(page, link := next(iter(shop.payment_requests())).url)
+    return link
+
+
+def pair_till(cluster, open_page, stall, name):
+    stall.goto("/account/tills")
+    stall.locator("[name=name]").fill(name)
+    stall.locator("[name=password]").fill("shop123")
     button(stall, "Code zeigen").click()
-    expect(notice := stall.locator("#already-paid")).to_contain_text("3,50 €")
-    expect(notice).to_be_in_viewport(ratio=1)
-    expect(stall.locator("#sale")).to_have_count(0)
-    check_step(stall, "11-stall-already-paid")
+    assert_shows_code(stall, link := stall.locator(".secret").inner_text())
+    check_step(stall, "till-1-code")
+    phone = open_page(cluster, "", link, **PHONE)
+    expect(confirm := button(phone, "Dieses Handy als Kasse nutzen")).to_be_visible()
+    check_step(phone, "till-2-confirmation")
+    confirm.click()
+    phone.wait_for_url("**/till")
+    phone.on("dialog", lambda dialog: dialog.accept())
+    return phone
+
+
+def test_two_tills_and_the_poster_take_equal_payments_and_each_till_knows_its_own(cluster, open_page, stall):
+    lena, tom = (pair_till(cluster, open_page, stall, name) for name in ("Lenas Handy am Fenster", "Tom"))
+    for till in (lena, tom):
+        till.evaluate(f"() => {{ {COUNT_TONES} }}")  # Loading a page would remove the counter.
+    check_screen(lena, "new", "sale-1-amount")
+    with cluster.client("shop") as shop, cluster.client("alice") as alice:
+        sell(lena, shop, "28")
+        button(lena, "Abbrechen").click()
+        expect(lena.locator("#cancelled")).to_be_visible()
+        check_screen(lena, "new", "sale-2-cancelled")
+        lenas_link, toms_link = (sell(till, shop, "2,80") for till in (lena, tom))
+        alice.pay("alice@HDFC", "shop@HDFC", "2.80", "EUR")
+        alice.approve(toms_link, "alice@HDFC")
+        check_screen(tom, "paid", "sale-4-paid")
+        assert_accessible(tom)
+        check_screen(lena, "open", "sale-3-code")
+        assert lena.evaluate("tones") == 0
+
+        lena.context.set_offline(True)
+        cluster.run("restart", "console")  # Chromium's offline mode keeps open streams.
+        expect(lena.locator(".offline")).to_be_visible()
+        check_screen(lena, "open", "sale-5-offline")
+        alice.approve(lenas_link, "alice@HDFC")
+        lena.context.set_offline(False)
+    check_screen(lena, "paid", "sale-4-paid")
+    for till in (lena, tom):
+        expect(till.locator("#connection")).to_be_empty()
+        wait_until(lambda till=till: till.evaluate("tones") == 2, "one sound of two tones")
+
+    button(tom, "Nächster Verkauf").click()
+    check_screen(tom, "new", "sale-6-next")
+    assert_accessible(tom)
+    button(lena, "Rückgängig").click()
+    expect(lena.locator("#last-sale")).to_contain_text("zurück")
+    check_screen(lena, "new", "sale-7-undone")
+    assert [till.evaluate("tones") for till in (lena, tom)] == [2, 2]
+    tom.get_by_role("link", name="Zahlungen und Schicht").click()
+    expect(tom.locator(".origin")).to_have_text(["Nicht diese Kasse", "Diese Kasse", "Nicht diese Kasse"])
+    check_step(tom, "sale-8-payments")
+    stall.goto("/account")
+    expect(stall.locator(".undo")).to_contain_text("Lenas Handy")
+    check_step(stall, "sale-9-history")
+
+
+def test_the_owner_sells_on_the_same_screen_even_without_scripts(cluster, open_page):
+    stall = open_page(cluster, "shop", "/account/receive", java_script_enabled=False, **PHONE)
+    with cluster.client("shop") as shop, cluster.client("alice") as alice:
+        alice.approve(sell(stall, shop, "4,20"), "alice@HDFC")
+    button(stall, "Abbrechen").click()
+    expect(stall.locator(".is-paid .amount")).to_have_text("4,20 €")
+    button(stall, "Nächster Verkauf").click()
+    check_screen(stall, "new", "sale-10-owner")
 
 
 def test_the_requests_screen_notices_that_a_new_request_was_paid(cluster, stall):
@@ -223,46 +283,34 @@ def test_the_requests_screen_notices_that_a_new_request_was_paid(cluster, stall)
 
 
 def test_a_helpers_phone_is_a_till_across_restarts_until_the_owner_unpairs_it(cluster, open_page, stall):
-    check_step(stall, "till-0-owner")
-    stall.get_by_role("link", name="Kassen").click()
-    stall.locator("[name=name]").fill("Lenas Handy")
-    stall.locator("[name=password]").fill("shop123")
-    button(stall, "Code zeigen").click()
-    assert_shows_code(stall, link := stall.locator(".secret").inner_text())
-    check_step(stall, "till-1-code")
-    phone = open_page(cluster, "", link, **PHONE)
-    expect(confirm := button(phone, "Dieses Handy als Kasse nutzen")).to_be_visible()
-    check_step(phone, "till-2-confirmation")
-    confirm.click()
-    phone.wait_for_url("**/till")
+    phone = pair_till(cluster, open_page, stall, "Mias Handy")
 
     lasting = [cookie for cookie in phone.context.cookies() if cookie["expires"] > 0]
     phone.close()
     cluster.run("restart", "console")
     till = open_page(cluster, "", "/", storage_state={"cookies": lasting}, **PHONE)
-    till.locator("[name=amount]").fill("4,20")
-    button(till, "Code zeigen").click()
-    expect(till.locator(".qr-code")).to_be_in_viewport(ratio=1)
-    check_step(till, "till-3-sale")
     with cluster.client("shop") as shop, cluster.client("alice") as alice:
-        assert_shows_code(till, link := next(iter(shop.payment_requests())).url)
-        alice.approve(link, "alice@HDFC")
+        alice.approve(sell(till, shop, "4,20"), "alice@HDFC")
+        button(till, "Nächster Verkauf").click()
+        till.get_by_role("link", name="Zahlungen und Schicht").click()
+        expect(till.locator("#shift strong")).to_have_text("4,20 €")
         alice.pay("alice@HDFC", "shop@HDFC", "1", "EUR", memo="Tee")
-    expect(till.locator("#shift strong")).to_have_text("4,20 €")
     expect(till.locator(".received li")).to_have_count(2)
+    expect(till.locator("#shift strong")).to_have_text("4,20 €")
     check_step(till, "till-4-paid")
     assert_accessible(till)
     for page in (till, stall):
         page.on("dialog", lambda dialog: dialog.accept())
     button(till, "Neue Schicht beginnen").click()
     expect(till.locator("#shift strong")).to_have_text("0,00 €")
+    till.get_by_role("link", name="Zurück zur Kasse").click()
 
     replicas = [node.pid for node in cluster.nodes().values() if node.node == "HDFC"]
     try:
         for pid in replicas:
             os.kill(pid, signal.SIGSTOP)
         expect(till.locator("#down-HDFC")).to_be_in_viewport()
-        check_step(till, "till-5-bank-down")
+        check_screen(till, "new", "till-5-bank-down")
     finally:
         for pid in replicas:
             os.kill(pid, signal.SIGCONT)
@@ -270,7 +318,7 @@ def test_a_helpers_phone_is_a_till_across_restarts_until_the_owner_unpairs_it(cl
 
     stall.goto("/account/tills")
     check_step(stall, "till-6-list")
-    button(stall, "Entkoppeln").click()
+    button(stall.locator(".tills li", has_text="Mias Handy"), "Entkoppeln").click()
     expect(till.locator("#unpaired")).to_be_visible()
     check_step(till, "till-7-unpaired")
 
@@ -283,6 +331,7 @@ def test_the_screen_warns_while_the_gateway_hangs_and_continues_after_the_failov
             )
         expect(stall.locator(".received li").first).to_contain_text(memo)
 
+    stall.goto("/account/receive/payments")
     pay("Kaffee")
     leader = cluster.leader("gateway")
     replicas = {name: node.pid for name, node in cluster.nodes().items() if node.node == "gateway"}

@@ -20,6 +20,7 @@ _BY_REASON = {
     "TOO_MANY_LOOKUPS": N_("You have looked up too many payees. Try again later"),
     "NOT_A_USER": N_("You are not an active user here. Contact your bank or the operator"),
     "NOT_A_MERCHANT": N_("Only merchants can request or collect money. Contact the operator"),
+    "NOT_UNDOABLE": N_("This sale can no longer be undone. The stall's owner can refund it"),
     "FRESH_LOGIN_REQUIRED": N_("Log in again, and then repeat this action"),
     "FRESH_LOGIN_UNSUPPORTED": N_("Your login provider cannot confirm this action. Contact the provider"),
     "PASSWORD_NOT_ALLOWED": N_("You cannot have a password here. Create a passkey instead"),

@@ -1,26 +1,25 @@
-"""The Receive screen, on which a stall watches its payments arrive, and each account's printable QR code.
+"""A user's Receive screen, the list of the payments that arrive, and each account's printable QR code.
 
-Many stalls keep the screen open all day, so it does not poll the gateway. It reads the newest payments again only
-after the user's event feed has reported a change.
+For a merchant, the Receive screen is the sale screen (`nodes.web.customers.sale`). For others, it is the list.
 """
 
-import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import suppress
-from typing import Annotated, Any
+from typing import Any
 
-from fastapi import APIRouter, Depends, Form, Request, Response
+from fastapi import APIRouter, Request, Response
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from interbank import NotFound
-from interbank.models import Balances, Page, new_payment_id
-from interbank.v1 import checkout_pb2, feed_pb2
+from interbank.models import Balances, Page
+from interbank.v1 import checkout_pb2
 from interbank.v1 import payment_pb2 as pb
+from interbank.v1.feed_pb2 import WatchTillResponse
 from nodes.common.clock import clock
-from nodes.web.customers.pages import live, page, render
-from nodes.web.customers.sale import NewSale, newest_sale_id
+from nodes.web.customers import sale
+from nodes.web.customers.pages import page, render
 from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.customers.state import Console, CurrentConsole
+from nodes.web.customers.watches import CurrentWatch, Watch
 
 _SALES = pb.PaymentFilter(
     kinds=[pb.TRANSACTION_KIND_PAYMENT, pb.TRANSACTION_KIND_CAPTURE], outcome=pb.OUTCOME_COMMITTED
@@ -29,100 +28,69 @@ _SALES = pb.PaymentFilter(
 router = APIRouter(prefix="/account", dependencies=[requires_role_for("CheckoutService/CreatePaymentRequest")])
 
 
-class _Watch:
-    """Streams a page fragment that is rendered again only after the gateway has reported a change."""
+class _Owner(sale.Seller):
+    """A merchant who sells while logged in."""
 
-    def __init__(self) -> None:
-        self._change: asyncio.Task[None] | None = None
+    path = "/account/receive"
 
-    async def stream(self, request: Request, render_fragment: Callable[[], Awaitable[str]]) -> Response:
-        """Respond as `live` does. Each call of ``render_fragment`` must call `expect` or `expect_event`."""
-        return await live(request, render_fragment, is_due=lambda: not self._change or self._change.done())
+    async def read(self, request_id: str, watch: Watch | None = None) -> WatchTillResponse:
+        view = WatchTillResponse(merchant_name=self.caller.merchant_name)
+        if watch:
+            await watch.expect_event(self.console, self.caller)
+        with suppress(NotFound):
+            view.sale.CopyFrom(await _read_request(self.console, self.caller, request_id))
+        return view
 
-    def expect(self, change: Coroutine[None, None, None]) -> None:
-        """Render the fragment again when ``change`` returns or fails."""
-        self.cancel()
-        self._change = asyncio.create_task(change)
-        # A failover or the end of the session fails the stream. The next rendering reports an error that persists.
-        self._change.add_done_callback(lambda task: task.cancelled() or task.exception())
+    async def read_banks(self, _: WatchTillResponse, /) -> list[str]:
+        return await _read_banks(self.console, self.caller)
 
-    async def expect_event(self, console: Console, session: Session) -> None:
-        """Render the fragment again after the user's next event. Call this first, so that no event is missed."""
-        query = feed_pb2.ListEventsRequest(after="now")
-        end = await session.call(console, lambda gateway: gateway.feed.ListEvents, query)
-        self.expect(_wait_for_event(console, session, end.cursor))
-
-    def cancel(self) -> None:
-        """Close the stream from the gateway."""
-        if self._change:
-            self._change.cancel()
+    async def read_payer_name(self, view: WatchTillResponse) -> str:
+        query = pb.ListPaymentsRequest(filter=_SALES, include_merchant_names=True, include_person_names=True)
+        query.filter.request_id = view.sale.transaction_id
+        paid = await self.caller.call(self.console, lambda gateway: gateway.payments.ListPayments, query)
+        return next(iter({**paid.merchant_names, **paid.person_names}.values()), view.sale.payer_account)
 
 
-async def _wait_for_event(console: Console, session: Session, cursor: str) -> None:
-    with console.gateway.connect() as gateway:
-        call = gateway.feed.WatchEvents(feed_pb2.WatchEventsRequest(after=cursor), metadata=session.metadata)
-        try:
-            async for message in call:
-                if message.events:
-                    return
-        finally:
-            call.cancel()
+async def _current_owner(console: CurrentConsole, session: CurrentSession) -> _Owner:
+    return _Owner(console, session)
 
 
-async def _open_watch() -> AsyncIterator[_Watch]:
-    watch = _Watch()
-    try:
-        yield watch
-    finally:
-        watch.cancel()
-
-
-CurrentWatch = Annotated[_Watch, Depends(_open_watch)]
+sale.add_routes(router, "/receive", _current_owner)
 
 
 @router.get("/receive")
-async def receive(
-    request: Request,
-    console: CurrentConsole,
-    session: CurrentSession,
-    request_id: str = "",
-    is_already_paid: bool = False,
-) -> Response:
-    """Show the newest incoming payments, below the code of the sale ``request_id`` or of the newest sale."""
-    banks, request_id = await _read_banks(console, session), request_id or newest_sale_id(request, session)
+async def receive(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
+    """Show a merchant the sale screen, and anybody else their code and their incoming payments."""
+    if session.merchant_name:
+        return await sale.show(request, _Owner(console, session))
+    return await list_received(request, console, session)
+
+
+@router.get("/receive/payments")
+async def list_received(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
+    """Show the newest incoming payments."""
+    banks = await _read_banks(console, session)
     return page(
         request,
         "account_receive.html.j2",
-        payment_id=new_payment_id(),
-        request_id=request_id,
-        is_already_paid=is_already_paid,
         banks=banks,
         url=console.config.account_link(session.user, banks[0]) if banks else "",
         session_end=Timestamp(seconds=int(session.expires_at)),
-        idle_timeout_s=console.config.idle_timeout,
-        **await _read_received(console, session, request_id),
+        **await _read_received(console, session),
     )
 
 
 @router.get("/receive/live")
 async def receive_live(
-    request: Request, console: CurrentConsole, session: CurrentSession, watch: CurrentWatch, request_id: str = ""
+    request: Request, console: CurrentConsole, session: CurrentSession, watch: CurrentWatch
 ) -> Response:
-    """Stream updates to the incoming payments and to the one-time code."""
+    """Stream updates to the incoming payments."""
 
     async def fragment() -> str:
         await watch.expect_event(console, session)
-        return render(request, "account_received.html.j2", **await _read_received(console, session, request_id))
+        return render(request, "account_received.html.j2", **await _read_received(console, session))
 
     return await watch.stream(request, fragment)
-
-
-@router.post("/receive")
-async def start_sale(
-    request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[NewSale, Form()]
-) -> Response:
-    """Create a payment request, and load the screen with its one-time code and a form for the next sale."""
-    return await form.start(request, console, session)
 
 
 @router.get("/receive/poster")
@@ -163,12 +131,9 @@ async def _read_request(console: Console, session: Session, request_id: str) -> 
     return found.payment_request
 
 
-async def _read_received(console: Console, session: Session, request_id: str) -> dict[str, Any]:
-    sale = None
-    with suppress(NotFound):  # A cookie may name a request that a recovery has lost.
-        sale = await _read_request(console, session, request_id) if request_id else None
+async def _read_received(console: Console, session: Session) -> dict[str, Any]:
     query = pb.ListPaymentsRequest(filter=_SALES, include_merchant_names=True, include_person_names=True)
     newest = await session.call(console, lambda gateway: gateway.payments.ListPayments, query)
     received = [payment for payment in Page.from_proto(newest).payments if payment.direction == "incoming"]
     names = {**newest.merchant_names, **newest.person_names}
-    return {"sale": sale, "received": received, "names": names, "now_s": clock.now_s()}
+    return {"received": received, "names": names, "now_s": clock.now_s()}

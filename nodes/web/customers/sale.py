@@ -1,81 +1,240 @@
-"""The one-time code of a sale, on the Receive screen or on a till. A new code cancels the previous one.
+"""The sale screen of a till or of a stall's owner, which does one sale at a time.
 
-The form names the code that its page showed. A cookie names the browser's newest code, because a second tab or a
-page from the browser's history shows an older one. Other phones of the same stall keep their own codes.
+A cookie names the browser's current sale, from before its payment request exists until the seller has seen its
+outcome. The screen depends only on the gateway's record of that request, so it is correct after a lost response,
+after a reload, and in a second tab:
+
+    state       screen                  the next sale begins
+    new         the amount
+    open        the code, and Cancel
+    paid        the tick                when the seller presses Next sale
+    refunded                            at once
+    cancelled                           at once, with a notice
+    expired                             at once, with a notice
+
+Each form names the sale that its page showed, so a stale page cannot affect a newer sale. htmx replaces the screen
+without loading a page, because a browser plays a sound only in a document that has been tapped.
 """
 
-from contextlib import suppress
-from urllib.parse import urlencode
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from hashlib import sha256
+from typing import Annotated, Any, NamedTuple, Self
+from uuid import UUID
 
-from fastapi import Request, Response
+from fastapi import APIRouter, Depends, Form, Request, Response
 
-from interbank import ClientError, NotFound, PermissionDenied, Unauthenticated
-from interbank.money import PAYMENT_MAX
+from interbank import ClientError, IdempotencyConflict, PermissionDenied, Unauthenticated
+from interbank.models import new_payment_id
+from interbank.names import is_payment_id
 from interbank.v1 import checkout_pb2 as pb
+from interbank.v1 import payment_pb2
+from interbank.v1.feed_pb2 import WatchTillResponse
+from nodes.common.clock import clock
+from nodes.core.models import Reason
+from nodes.core.payment_requests import UNDO_S
+from nodes.http_server.gateway import PasskeyPrompt
+from nodes.rpc.errors import PASSKEY_FIELD
 from nodes.web.customers import cookie_jar
-from nodes.web.customers.amounts import read_amount
-from nodes.web.customers.checkout import NewRequest, answer_with_error
+from nodes.web.customers.checkout import NewRequest
 from nodes.web.customers.i18n import _
-from nodes.web.customers.pages import load_page, page
-from nodes.web.customers.problems import FormError, localize
+from nodes.web.customers.pages import page, redirect, render
+from nodes.web.customers.problems import describe_decline, explain, localize
 from nodes.web.customers.sessions import Session
 from nodes.web.customers.state import Console
+from nodes.web.customers.watches import CurrentWatch, Watch
+
+_CODE_LIFETIME_S = 600
+_Field = Annotated[str, Form()]
 
 
-class NewSale(NewRequest):
-    """The fields of the form. ``shown_id`` is the request ID of the page's code, if it has one.
+class Seller(ABC):
+    """Reads sales with the credentials of whoever uses the screen at ``path``. Methods raise `ClientError`."""
 
-    ``is_shown_paid`` is true if the page already showed that code's payment when the amount was typed.
-    """
+    path: str
 
-    shown_id: str = ""
-    is_shown_paid: bool = False
+    def __init__(self, console: Console, caller: Session) -> None:
+        self.console, self.caller = console, caller
+        self.cookie_name = cookie_jar.flow_cookie_name("sale", f"{self.path} {caller.user}")
 
-    async def start(self, request: Request, console: Console, caller: Session) -> Response:
-        """Cancel the previous code, and then load the screen with a new one.
+    @abstractmethod
+    async def read(self, request_id: str, watch: Watch | None = None) -> WatchTillResponse:
+        """Return the stall's name and the sale, if it exists, and make ``watch`` expect their next change."""
 
-        No code is created unless the cancellation is confirmed. If the previous code turns out to be paid, the
-        screen reports that payment instead, because the new amount may be a correction of the same sale.
-        """
-        try:
-            # The gateway checks the amount too, but only after a typing error has cancelled the previous code.
-            if not 0 < read_amount(self.amount, console.config.currency) <= PAYMENT_MAX:
-                raise FormError(_("The amount must be above zero, and must not exceed the maximum"))
-            try:
-                paid_id = await self._cancel_previous(request, console, caller)
-            except (Unauthenticated, PermissionDenied):
-                raise
-            except ClientError as error:
-                return page(request, "account_sale_stuck.html.j2", localize(error).status, form=self)
-            if not paid_id:
-                await self.create(console, caller)
-        except ClientError as error:
-            return answer_with_error(request, error, self.payment_id)
-        query = {"request_id": paid_id, "is_already_paid": "true"} if paid_id else {"request_id": self.payment_id}
-        response = load_page(f"{request.url.path}?{urlencode(query)}")
-        name = _cookie_name(request, caller)
-        cookie_jar.set_cookie(request, response, name, query["request_id"], max_age_s=self.expires_in_s)
-        return response
+    @abstractmethod
+    async def read_banks(self, view: WatchTillResponse, /) -> list[str]:
+        """Return the banks at which the stall can be paid."""
 
-    async def _cancel_previous(self, request: Request, console: Console, caller: Session) -> str:
-        """Return the request ID of a previous code whose payment the page has not shown, or ""."""
-        paid_id = ""
-        for request_id in dict.fromkeys([self.shown_id, newest_sale_id(request, caller)]):
-            if request_id in ("", self.payment_id):  # A form that is sent twice does not cancel its own code.
-                continue
-            order = pb.CancelPaymentRequestRequest(request_id=request_id)
-            with suppress(NotFound):  # A recovery has lost the request, or the phone has been paired again.
-                ended = await caller.call(console, lambda gateway: gateway.checkout.CancelPaymentRequest, order)
-                is_known = self.is_shown_paid and request_id == self.shown_id
-                if ended.payment_request.status == pb.PAYMENT_REQUEST_STATUS_PAID and not is_known:
-                    paid_id = request_id
-        return paid_id
+    @abstractmethod
+    async def read_payer_name(self, view: WatchTillResponse) -> str:
+        """Return what to call the payer of a paid sale, or "" if the seller may not know."""
 
 
-def newest_sale_id(request: Request, caller: Session) -> str:
-    """Return the request ID of this browser's newest code on the requested screen, or "" once it has expired."""
-    return cookie_jar.get_cookie(request, _cookie_name(request, caller))
+class _Position(NamedTuple):
+    """The cookie: the current sale, the state in which the previous sale ended, and the last paid sale."""
+
+    request_id: str
+    previous_state: str = ""
+    last_paid_id: str = ""
+
+    @classmethod
+    def read(cls, request: Request, seller: Seller) -> Self:
+        position = cls(*cookie_jar.get_cookie(request, seller.cookie_name).split(".")[:3])
+        is_valid = all(map(is_payment_id, (position.request_id, position.last_paid_id or position.request_id)))
+        return position if is_valid else cls(new_payment_id())
+
+    def after(self, state: str) -> "_Position":
+        """Return the next position. Its ID is derived, so that all tabs and all retries agree on it."""
+        next_id = UUID(bytes=sha256(self.request_id.encode()).digest()[:16], version=4)
+        is_paid = state in ("paid", "refunded")
+        return _Position(str(next_id), state, self.request_id if is_paid else self.last_paid_id)
 
 
-def _cookie_name(request: Request, caller: Session) -> str:
-    return cookie_jar.flow_cookie_name("sale", f"{request.url.path} {caller.user}")
+def _state_of(view: WatchTillResponse) -> str:
+    if not view.HasField("sale"):
+        return "new"
+    if view.sale.payment_state == pb.PAYMENT_STATE_REFUNDED:
+        return "refunded"
+    return pb.PaymentRequestStatus.Name(view.sale.status).rpartition("_")[2].lower()
+
+
+async def show(request: Request, seller: Seller, position: _Position | None = None) -> Response:
+    """Respond with the screen of the current sale. After a form that htmx did not send, redirect to it."""
+    position = position or _Position.read(request, seller)
+    while (state := _state_of(view := await seller.read(position.request_id))) not in ("new", "open", "paid"):
+        position = position.after(state)
+    is_htmx = "hx-request" in request.headers
+    if is_htmx or request.method == "GET":
+        context = await _describe(seller, position, view)
+        response = page(request, "sale_screen.html.j2" if is_htmx else "sale.html.j2", **context)
+    else:
+        response = redirect(seller.path)
+    value = ".".join(position)
+    # A slow response that repeated the cookie could overwrite a newer one.
+    if value != cookie_jar.get_cookie(request, seller.cookie_name):
+        cookie_jar.set_cookie(request, response, seller.cookie_name, value, max_age_s=cookie_jar.LIFETIME_S_MAX)
+    return response
+
+
+async def _describe(seller: Seller, position: _Position, view: WatchTillResponse) -> dict[str, Any]:
+    state = _state_of(view)
+    context = {"state": state, "view": view, "position": position, "seller": seller}
+    paid = None
+    if state == "new":
+        context["banks"] = await seller.read_banks(view)
+        paid = (await seller.read(position.last_paid_id)).sale if position.last_paid_id else None
+    elif state == "paid":
+        context["payer_name"], paid = await seller.read_payer_name(view), view.sale
+    if paid and paid.payment_transaction_id:
+        left_s = paid.ended_at.ToMicroseconds() / 1e6 + UNDO_S - clock.now_s()
+        context |= {"paid": paid, "undo_s": 0 if paid.refunded_minor else max(0, int(left_s))}
+    return context
+
+
+def _refuse(request: Request, text: str, status: int) -> Response:
+    """Respond with a message that leaves the screen as it is."""
+    response = page(request, "sale_problem.html.j2", status, text=text)
+    response.headers.update({"HX-Retarget": "#problem", "HX-Reswap": "innerHTML"})
+    return response
+
+
+def _status_of(error: ClientError) -> int:
+    """Return an error's HTTP status. Raise it again if it needs a login, a passkey or a page of its own."""
+    problem = localize(error)
+    if isinstance(error, Unauthenticated | PermissionDenied | PasskeyPrompt) or PASSKEY_FIELD in dict(
+        problem.violations
+    ):
+        raise error
+    return problem.status
+
+
+async def _start(request: Request, seller: Seller, form: NewRequest) -> Response:
+    position = _Position.read(request, seller)
+    if form.payment_id != position.request_id:
+        return await show(request, seller, position)
+    try:
+        await seller.read(position.request_id)  # The console must not become an API for keys that are not tills.
+        await form.create(seller.console, seller.caller)
+    except IdempotencyConflict:
+        # The sale already has another amount, and is shown with it, unless a recovery has lost its request.
+        if _state_of(await seller.read(position.request_id)) == "new":
+            position = position.after("new")
+    except ClientError as error:
+        return _refuse(request, explain(error), _status_of(error))
+    return await show(request, seller, position)
+
+
+async def _cancel(request: Request, seller: Seller, request_id: str) -> Response:
+    order = pb.CancelPaymentRequestRequest(request_id=request_id)
+    try:
+        if _state_of(await seller.read(request_id)) == "open":
+            await seller.caller.call(seller.console, lambda gateway: gateway.checkout.CancelPaymentRequest, order)
+    except ClientError as error:
+        text = _("The cancellation was not confirmed, so the code may still be paid. Try again.")
+        return _refuse(request, text, _status_of(error))
+    return await show(request, seller)
+
+
+async def _undo(request: Request, seller: Seller, request_id: str) -> Response:
+    order = pb.UndoSaleRequest(request_id=request_id)
+    try:
+        undo = await seller.caller.call(seller.console, lambda gateway: gateway.checkout.UndoSale, order)
+    except ClientError as error:
+        if (status := _status_of(error)) < 500:
+            return _refuse(request, explain(error), status)
+        return _refuse(request, _("The undo was not confirmed. Try again: it refunds only once."), status)
+    if undo.outcome != payment_pb2.OUTCOME_COMMITTED:
+        reason = describe_decline(Reason(undo.reason).name.lower())
+        if undo.reason == payment_pb2.DECLINE_REASON_INSUFFICIENT_FUNDS:
+            reason = _("The stall’s account does not have enough money")
+        return _refuse(request, _("Not undone: %(reason)s. The sale is still paid.") % {"reason": reason}, 402)
+    return await show(request, seller)
+
+
+def add_routes(router: APIRouter, path: str, find_seller: Callable[..., Awaitable[Seller]]) -> None:
+    """Add the forms and the stream of the screen at ``path``. The caller adds the route that calls `show`."""
+    current = Depends(find_seller)
+
+    @router.post(path)
+    async def start(
+        request: Request,
+        seller: Annotated[Seller, current],
+        request_id: _Field = "",
+        amount: _Field = "",
+        bank: _Field = "",
+    ) -> Response:
+        """Create the payment request of the current sale."""
+        form = NewRequest(payment_id=request_id, amount=amount, bank=bank, expires_in_s=_CODE_LIFETIME_S)
+        return await _start(request, seller, form)
+
+    @router.post(f"{path}/cancel")
+    async def cancel(request: Request, seller: Annotated[Seller, current], request_id: _Field = "") -> Response:
+        """Cancel a sale. The gateway first waits for a payment in flight, so the sale may turn out to be paid."""
+        return await _cancel(request, seller, request_id)
+
+    @router.post(f"{path}/undo")
+    async def undo(request: Request, seller: Annotated[Seller, current], request_id: _Field = "") -> Response:
+        """Refund a sale that has just been paid."""
+        return await _undo(request, seller, request_id)
+
+    @router.post(f"{path}/next")
+    async def move_on(request: Request, seller: Annotated[Seller, current], request_id: _Field = "") -> Response:
+        """Leave the paid sale that the seller has seen."""
+        position = _Position.read(request, seller)
+        if request_id == position.request_id and _state_of(await seller.read(request_id)) == "paid":
+            position = position.after("paid")
+        return await show(request, seller, position)
+
+    @router.get(f"{path}/status")
+    async def status(
+        request: Request, seller: Annotated[Seller, current], watch: CurrentWatch, shown: str = ""
+    ) -> Response:
+        """Stream a fragment that reloads the screen once ``shown``, a request ID and a state, is out of date."""
+        request_id = _Position.read(request, seller).request_id
+
+        async def fragment() -> str:
+            view = await seller.read(request_id, watch)
+            is_stale = shown != f"{request_id}.{_state_of(view)}"
+            return render(request, "sale_status.html.j2", view=view, reload=seller.path if is_stale else "")
+
+        return await watch.stream(request, fragment)

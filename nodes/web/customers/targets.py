@@ -18,6 +18,7 @@ PAGES = (
     "/account/mandates",
     "/account/mandates/{}",
     "/account/receive",
+    "/account/receive/payments",
     "/account/receive/poster",
     "/account/requests",
     "/account/statement",

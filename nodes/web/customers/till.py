@@ -18,22 +18,18 @@ from fastapi import APIRouter, Depends, Form, Request, Response
 from interbank import ClientError, PaymentView, PermissionDenied, Unauthenticated, Unavailable
 from interbank.api_key_format import api_key_id, user_of_api_key
 from interbank.deadlines import deadlines
-from interbank.models import new_payment_id
 from interbank.v1.api_key_pb2 import PairTillRequest, RevokeApiKeyRequest
 from interbank.v1.feed_pb2 import WatchTillRequest, WatchTillResponse
 from nodes.common.clock import clock
-from nodes.web.customers import cookie_jar, pages
+from nodes.web.customers import cookie_jar, pages, sale
 from nodes.web.customers.cookies import till_cookie_name
 from nodes.web.customers.pages import load_page, page, redirect, render
 from nodes.web.customers.problems import localize
-from nodes.web.customers.receive import CurrentWatch
-from nodes.web.customers.sale import NewSale, newest_sale_id
 from nodes.web.customers.sessions import Session, require_csrf_token, source_address
 from nodes.web.customers.state import Console, CurrentConsole
 from nodes.web.customers.trimming import LinkToken
+from nodes.web.customers.watches import CurrentWatch, Watch
 
-_COOKIE_LIFETIME_S = 400 * 24 * 3600
-"""The longest lifetime that browsers allow. It begins again whenever the screen is loaded."""
 _RETRY_S = 5
 
 router = APIRouter(prefix="/till")
@@ -45,8 +41,10 @@ class _Till(NamedTuple):
     caller: Session
     shift_started_at_us: int = 0
 
-    async def watch(self, console: Console, request_id: str) -> AsyncGenerator[WatchTillResponse, None]:
-        query = WatchTillRequest(request_id=request_id)
+    async def watch(
+        self, console: Console, request_id: str = "", *, sale_only: bool = True
+    ) -> AsyncGenerator[WatchTillResponse, None]:
+        query = WatchTillRequest(request_id=request_id, sale_only=sale_only)
         query.shift_started_at.seconds, microseconds = divmod(self.shift_started_at_us, 1_000_000)
         query.shift_started_at.nanos = microseconds * 1000
         with console.gateway.connect() as gateway:
@@ -57,22 +55,44 @@ class _Till(NamedTuple):
             finally:
                 call.cancel()
 
-    async def read(self, console: Console, request_id: str = "") -> WatchTillResponse:
-        async with aclosing(self.watch(console, request_id)) as views:
-            return await _first(views)
-
     def save(self, request: Request, console: Console, response: Response) -> Response:
         name, value = till_cookie_name(console.server.tls), f"{self.shift_started_at_us}.{self.caller.token}"
-        cookie_jar.set_cookie(request, response, name, value, max_age_s=_COOKIE_LIFETIME_S)
+        cookie_jar.set_cookie(request, response, name, value, max_age_s=cookie_jar.LIFETIME_S_MAX)
         return response
 
 
-async def _first(views: AsyncGenerator[WatchTillResponse, None]) -> WatchTillResponse:
+class _Helper(sale.Seller):
+    """A helper who sells at a till."""
+
+    path = router.prefix
+
+    async def read(self, request_id: str, watch: Watch | None = None) -> WatchTillResponse:
+        return await _first(_Till(self.caller).watch(self.console, request_id), watch)
+
+    async def read_banks(self, view: WatchTillResponse, /) -> list[str]:
+        return list(view.banks)
+
+    async def read_payer_name(self, view: WatchTillResponse) -> str:
+        return view.payer_names.get(view.sale.payment_transaction_id, "")
+
+
+async def _first(views: AsyncGenerator[WatchTillResponse, None], watch: Watch | None = None) -> WatchTillResponse:
+    """Return the current view, and make ``watch`` expect the next one."""
+
+    async def wait_for_change() -> None:
+        async with aclosing(views):
+            await anext(views)
+
     try:
         async with asyncio.timeout(deadlines.call_s):
-            return await anext(views)
+            view = await anext(views)
     except TimeoutError:
         raise Unavailable("the service did not respond in time") from None
+    if watch:
+        watch.expect(wait_for_change())
+    else:
+        await views.aclose()
+    return view
 
 
 def _as_caller(request: Request, key: str) -> Session:
@@ -102,7 +122,7 @@ _CurrentTill = Annotated[_Till, Depends(_current_till)]
 async def _paired_stall(request: Request, console: Console) -> str:
     """Return the name of the stall whose till this browser is, or "". Raises `ClientError` if that is unknown."""
     with suppress(Unauthenticated, PermissionDenied):
-        return (await _read_cookie(request, console).read(console)).merchant_name
+        return (await _first(_read_cookie(request, console).watch(console))).merchant_name
     return ""
 
 
@@ -136,54 +156,43 @@ async def pair(
     return _Till(_as_caller(request, paired.secret)).save(request, console, load_page(router.prefix))
 
 
+async def _current_helper(console: CurrentConsole, till: _CurrentTill) -> _Helper:
+    return _Helper(console, till.caller)
+
+
+sale.add_routes(router, "", _current_helper)
+
+
 @router.get("")
-async def show(
-    request: Request,
-    console: CurrentConsole,
-    till: _CurrentTill,
-    request_id: str = "",
-    is_already_paid: bool = False,
-) -> Response:
-    """Show the Receive screen of a till, with the code of the sale ``request_id`` or of the newest sale."""
-    request_id = request_id or newest_sale_id(request, till.caller)
-    view = await till.read(console, request_id)
-    context: dict[str, Any] = _describe(view) | {"banks": view.banks, "csrf_token": till.caller.csrf_token}
-    context |= {"request_id": request_id, "is_already_paid": is_already_paid}
-    response = page(request, "till.html.j2", payment_id=new_payment_id(), **context)
-    return till.save(request, console, response)
+async def show(request: Request, console: CurrentConsole, till: _CurrentTill) -> Response:
+    """Show the sale screen."""
+    return till.save(request, console, await sale.show(request, _Helper(console, till.caller)))
+
+
+@router.get("/payments")
+async def list_received(request: Request, console: CurrentConsole, till: _CurrentTill) -> Response:
+    """Show the shift, and the newest payments to the whole stall."""
+    view = await _first(till.watch(console, sale_only=False))
+    return page(request, "till.html.j2", csrf_token=till.caller.csrf_token, **_describe(view))
 
 
 @router.get("/live")
-async def show_live(
-    request: Request, console: CurrentConsole, till: _CurrentTill, watch: CurrentWatch, request_id: str = ""
+async def list_live(
+    request: Request, console: CurrentConsole, till: _CurrentTill, watch: CurrentWatch
 ) -> Response:
-    """Stream updates to the screen, until the till is unpaired."""
-
-    async def wait_for_change(views: AsyncGenerator[WatchTillResponse, None]) -> None:
-        async with aclosing(views):
-            await anext(views)
+    """Stream updates to the shift and the payments, until the till is unpaired."""
 
     async def fragment() -> str:
-        view = await _first(views := till.watch(console, request_id))
-        watch.expect(wait_for_change(views))
+        view = await _first(till.watch(console, sale_only=False), watch)
         return render(request, "account_received.html.j2", **_describe(view))
 
     return await watch.stream(request, fragment)
 
 
-@router.post("")
-async def start_sale(
-    request: Request, console: CurrentConsole, till: _CurrentTill, form: Annotated[NewSale, Form()]
-) -> Response:
-    """Create a payment request, and load the screen with its one-time code."""
-    await till.read(console)  # The console must not become an API for keys that are not tills.
-    return await form.start(request, console, till.caller)
-
-
 @router.post("/shift")
 async def start_shift(request: Request, console: CurrentConsole, till: _CurrentTill) -> Response:
     """Count this phone's total from now on."""
-    return _Till(till.caller, clock.now_us()).save(request, console, load_page(router.prefix))
+    return _Till(till.caller, clock.now_us()).save(request, console, load_page(f"{router.prefix}/payments"))
 
 
 @router.post("/leave")
@@ -197,9 +206,8 @@ async def leave(request: Request, console: CurrentConsole, till: _CurrentTill) -
 
 
 def _describe(view: WatchTillResponse) -> dict[str, Any]:
-    sale = view.sale if view.HasField("sale") else None
     received = [*map(PaymentView.from_proto, view.payments)]
-    return {"till": view, "sale": sale, "received": received, "names": view.payer_names, "now_s": clock.now_s()}
+    return {"till": view, "received": received, "names": view.payer_names, "now_s": clock.now_s()}
 
 
 async def respond_with_error(request: Request, error: Exception) -> Response:

@@ -16,11 +16,3 @@
   setInterval(stayAwake, intervalMs);
   stayAwake();
 })();
-
-// A code disappears when it is paid. If that happens while an amount is being typed, the seller may be correcting
-// that very code, so the server reports the payment (sale.py).
-document.querySelector(".sale")?.addEventListener(
-  "input",
-  ({ target }) => (target.form.is_shown_paid.value = !document.getElementById("sale")),
-  { once: true },
-);
