@@ -580,6 +580,18 @@ def test_a_sale_that_is_paid_before_its_cancellation_stays_paid_until_its_own_pa
 
 @pytest.mark.slow
 @pytest.mark.ci
+def test_the_payment_of_a_request_that_a_recovery_lost_does_not_pass_for_a_new_sale(cluster, counter):
+    def recreate(response):
+        created = response.payment_request
+        created.MergeFrom(type(created)(status="PAYMENT_REQUEST_STATUS_PAID"))
+        created.expires_at.CopyFrom(created.created_at)
+
+    with cluster.gateway.intercepting("checkout.CreatePaymentRequest", edit=recreate):
+        assert sale_state(sell(counter[1], "35")) == "new"
+
+
+@pytest.mark.slow
+@pytest.mark.ci
 def test_an_expired_code_gives_way_to_the_next_amount(counter, monkeypatch):
     _, start = counter
     monkeypatch.setattr("nodes.web.customers.sale._CODE_LIFETIME_S", 1)

@@ -223,9 +223,10 @@ def test_two_tills_and_the_poster_take_equal_payments_and_each_till_knows_its_ow
         till.evaluate(f"() => {{ {COUNT_TONES} }}")  # Loading a page would remove the counter.
     check_screen(lena, "new", "sale-1-amount")
     with cluster.client("shop") as shop, cluster.client("alice") as alice:
-        sell(lena, shop, "28")
-        button(lena, "Abbrechen").click()
-        expect(lena.locator("#cancelled")).to_be_visible()
+        for _ in range(5):  # More screens than a till may have streams.
+            sell(lena, shop, "28")
+            button(lena, "Abbrechen").click()
+            expect(lena.locator("#cancelled")).to_be_visible()
         check_screen(lena, "new", "sale-2-cancelled")
         lenas_link, toms_link = (sell(till, shop, "2,80") for till in (lena, tom))
         alice.pay("alice@HDFC", "shop@HDFC", "2.80", "EUR")

@@ -154,7 +154,10 @@ async def _start(request: Request, seller: Seller, form: NewRequest) -> Response
         return await show(request, seller, position)
     try:
         await seller.read(position.request_id)  # The console must not become an API for keys that are not tills.
-        await form.create(seller.console, seller.caller)
+        created = await form.create(seller.console, seller.caller)
+        # A recovery has lost this ID's request and kept its payment, which must not pass for the new customer's.
+        if created.status == pb.PAYMENT_REQUEST_STATUS_PAID and created.expires_at == created.created_at:
+            position = position.after("new")
     except IdempotencyConflict:
         # The sale already has another amount, and is shown with it, unless a recovery has lost its request.
         if _state_of(await seller.read(position.request_id)) == "new":
