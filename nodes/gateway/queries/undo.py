@@ -55,7 +55,8 @@ async def find_undo(engine: PaymentEngine, request: IdempotencyKey, till_id: str
             owner, terms.by_payee(owner), lambda it: it.kind is Kind.PAYMENT and it.is_committed
         )
         found, rest = await search(state.store, query, later, _STEP_ROWS)
-        newer = [record.transaction for record in (*found, *state.coordinator.in_flight.values())]
+        newer = [decision.transaction for decision in found]
+        newer += [pending.transaction for pending in state.coordinator.in_flight.values()]
         if any(sale.request_key not in (None, request) and sale.till_id == till_id for sale in newer):
             raise _not_undoable("this till has made a newer sale")
         searched_to = rest.start - 1

@@ -207,7 +207,9 @@ def add_routes(router: APIRouter, path: str, find_seller: Callable[..., Awaitabl
         bank: _Field = "",
     ) -> Response:
         """Create the payment request of the current sale."""
-        form = NewRequest(payment_id=request_id, amount=amount, bank=bank, expires_in_s=_CODE_LIFETIME_S)
+        form = NewRequest(
+            payment_id=request_id, amount=amount, bank=bank, period="", expires_in_s=_CODE_LIFETIME_S
+        )
         return await _start(request, seller, form)
 
     @router.post(f"{path}/cancel")
@@ -228,7 +230,7 @@ def add_routes(router: APIRouter, path: str, find_seller: Callable[..., Awaitabl
             position = position.after("paid")
         return await show(request, seller, position)
 
-    @router.get(f"{path}/status")
+    @router.get(f"{path}/sale/live")
     async def status(
         request: Request, seller: Annotated[Seller, current], watch: CurrentWatch, shown: str = ""
     ) -> Response:
