@@ -631,6 +631,7 @@ def test_an_undo_from_the_amount_screen_reports_a_decline_and_survives_a_lost_re
     owner = log_in(cluster, name)
     [refund] = owner.get(f"/payments/{paid}").texts("dd br + a")
     for page in (owner.get("/account"), owner.get(f"/payments/{refund}")):
+        assert page.status == 200
         assert (HOSTILE in "".join(page.texts(".undo"))) == (start.response.url.path == "/till")
 
 
