@@ -7,6 +7,7 @@ handed in. A cookie records that time, as a till's cookie records the start of i
 
 from contextlib import suppress
 from datetime import datetime, time
+from typing import Any
 from zoneinfo import ZoneInfo
 
 from fastapi import APIRouter, Request, Response
@@ -49,7 +50,7 @@ def is_desk(request: Request, session: Session) -> bool:
     return bool(cookie_jar.get_cookie(request, _cookie_name(session)))
 
 
-async def _read_drawer(console: Console, session: Session, since_us: int) -> dict[str, object]:
+async def _read_drawer(console: Console, session: Session, since_us: int) -> dict[str, Any]:
     """Return the context of the drawer's fragment. ``cash_minor`` is None if the gateway cannot be asked."""
     (since := Timestamp()).FromMicroseconds(since_us)
     cash_minor = None

@@ -48,7 +48,8 @@ class _Owner(sale.Seller):
         query = pb.ListPaymentsRequest(filter=_SALES, include_merchant_names=True, include_person_names=True)
         query.filter.request_id = view.sale.transaction_id
         paid = await self.caller.call(self.console, lambda gateway: gateway.payments.ListPayments, query)
-        return next(iter({**paid.merchant_names, **paid.person_names}.values()), view.sale.payer_account)
+        account = view.sale.payer_account.removesuffix(self.console.config.bank_suffix)
+        return next(iter({**paid.merchant_names, **paid.person_names}.values()), account)
 
 
 async def _current_owner(console: CurrentConsole, session: CurrentSession) -> _Owner:
