@@ -143,8 +143,9 @@ async def show(request: Request, console: CurrentConsole, link: _Link) -> Respon
             attempt = attempts.read_attempt(request, link.secret, session)
             order = _to_order(link, session, attempt) if attempt else None
             return await _show_to_customer(request, console, session, link, order)
-    # A camera's scan has the value "none". The page's own reloads do not, as they may follow another site's link.
-    return await show_login(request, console, link, opens_wallet=request.headers.get("sec-fetch-site") == "none")
+    # A camera's scan has the value "none". So has a prefetch, even if another site has asked for it.
+    is_scanned = request.headers.get("sec-fetch-site") == "none" and not _is_speculative(request)
+    return await show_login(request, console, link, opens_wallet=is_scanned)
 
 
 def _is_speculative(request: Request) -> bool:
