@@ -15,10 +15,12 @@ The merchant is recorded as both the payer and the payee of a request, so that t
 other user's history.
 """
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
 from nodes.core.mandates import started_at, without_start
-from nodes.core.models import BY_GATEWAY, Kind, Reason, RequestTerms, Transaction, new_gateway_id
+from nodes.core.models import BY_GATEWAY, LOST_MEMO, Kind, Reason, RequestTerms, Transaction, new_gateway_id
 
 LINKS_PER_QUERY_MAX = 250
 """The number of payment links that one call can check."""
@@ -27,6 +29,8 @@ REQUEST_DEFAULT_S = 3600
 REQUEST_MAX_S = 30 * 86_400
 UNDO_S = 120
 """How long after its payment a sale can be undone."""
+UNDO_METADATA_KEY = "undone_at_till"
+"""The key under which the refund of an undo records the name of its till. No caller may set it."""
 _AUTHORIZATION_S = 7 * 86_400
 
 _UNPAID = {Kind.CANCELLATION: Reason.REQUEST_CANCELLED, Kind.REQUEST_EXPIRY: Reason.REQUEST_EXPIRED}
@@ -81,6 +85,16 @@ def request_paid_by(approval: Transaction, secret: bytes) -> Transaction:
         request_terms=RequestTerms(secret, is_manual_capture=approval.kind is Kind.AUTHORIZATION),
         till_id=approval.till_id,
     )
+
+
+def is_last_sale(payment: Transaction, till_id: str, later: Iterable[Transaction]) -> bool:
+    """Return whether ``payment`` is known to be a till's last sale, given the transactions that follow it.
+
+    A payment that was recovered from the banks' ledgers has lost its till, so it may be a newer sale of any till.
+    """
+    sales = (sale for sale in later if sale.payee == payment.payee and sale.request_key)
+    newer = (sale for sale in sales if sale.request_key != payment.request_key)
+    return payment.till_id == till_id and not any(it.till_id == till_id or it.memo == LOST_MEMO for it in newer)
 
 
 def cancellation_of(request: Transaction, now_us: int) -> Transaction:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from nodes.common.clock import clock
 from nodes.core.followups import refund_of
 from nodes.core.models import PAYMENT_ID_BYTES, Decision, IdempotencyKey, Kind, Transaction
-from nodes.core.payment_requests import UNDO_S
+from nodes.core.payment_requests import UNDO_S, is_last_sale
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.views import find_endings
@@ -57,8 +57,8 @@ async def find_undo(engine: PaymentEngine, request: IdempotencyKey, till_id: str
         found, rest = await search(state.store, query, later, _STEP_ROWS)
         newer = [decision.transaction for decision in found]
         newer += [pending.transaction for pending in state.coordinator.in_flight.values()]
-        if any(sale.request_key not in (None, request) and sale.till_id == till_id for sale in newer):
-            raise _not_undoable("this till has made a newer sale")
+        if not is_last_sale(paid.transaction, till_id, newer):
+            raise _not_undoable("it is not known to be this till's last sale")
         searched_to = rest.start - 1
         return None if rest else (replace(refund, till_id=till_id), False)
 

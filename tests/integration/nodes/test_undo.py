@@ -134,6 +134,15 @@ def test_many_taps_refund_the_payer_once_and_only_the_owner_sees_the_till_even_a
     assert "Lena" not in str(stall.read(refund_id, stall.alice))
 
 
+def test_an_ordinary_refund_cannot_pass_for_the_undo_of_a_till(stall, till):
+    _, paid = stall.sell(till)
+    with pytest.raises(grpc.RpcError) as refusal:
+        stall.call(
+            stall.owner, "Refund", payment_id=str(uuid4()), original_id=paid, metadata={"undone_at_till": "Lena"}
+        )
+    assert (refusal.value.code(), stall.refunds(paid)) == (grpc.StatusCode.INVALID_ARGUMENT, [])
+
+
 def test_only_the_last_paid_sale_can_be_undone_and_an_undo_does_not_uncover_the_one_before(stall, till):
     late, late_link = stall.ask(till)
     first, first_paid = stall.sell(till)
