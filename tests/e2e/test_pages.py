@@ -36,6 +36,7 @@ from nodes.core.short_references import short_reference
 from nodes.http_server.statements import read_parts
 from nodes.web.customers.app import create_app
 from nodes.web.customers.cookie_jar import flow_cookie_name
+from nodes.web.customers.sale import Seller
 from nodes.web.staff.app import ALL_SCREENS
 from orchestrator.admin.apply import apply_declarations
 from orchestrator.admin.client import connect_gateway
@@ -580,14 +581,18 @@ def test_a_sale_that_is_paid_before_its_cancellation_stays_paid_until_its_own_pa
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_the_payment_of_a_request_that_a_recovery_lost_does_not_pass_for_a_new_sale(cluster, counter):
-    def recreate(response):
-        created = response.payment_request
-        created.MergeFrom(type(created)(status="PAYMENT_REQUEST_STATUS_PAID"))
-        created.expires_at.CopyFrom(created.created_at)
+def test_a_sale_that_a_recovery_lost_is_reported_and_its_id_is_not_used_again(counter, monkeypatch):
+    _, start = counter
+    lost_id = sell(start, "35").attribute("#screen", "data-sale")
+    for seller in Seller.__subclasses__():
 
-    with cluster.gateway.intercepting("checkout.CreatePaymentRequest", edit=recreate):
-        assert sale_state(sell(counter[1], "35")) == "new"
+        async def read(self, request_id, watch=None, read=seller.read):
+            return await read(self, str(uuid4()) if request_id == lost_id else request_id, watch)
+
+        monkeypatch.setattr(seller, "read", read)
+    for screen in (sell(start, "35"), reload(start)):
+        assert (sale_state(screen), len(screen.select("#lost"))) == ("new", 1)
+    assert sell(screen, "35").attribute(".is-open", "data-sale") != lost_id
 
 
 @pytest.mark.slow
@@ -1166,6 +1171,12 @@ def test_a_login_to_pay_opens_the_wallet_only_if_no_other_site_is_involved(
     assert not payer.cookies
     assert state(log_in_on(log_in_on(page, newcomer, "mistyped"), newcomer).follow()) == "form"
     assert is_logged_in(payer) == opens_wallet
+
+
+def test_a_page_that_another_site_has_prefetched_does_not_open_the_wallet(cluster, newcomer):
+    prefetch = {"Sec-Fetch-Site": "none", "Sec-Purpose": "prefetch"}
+    page = (payer := Visitor(cluster.url)).get(ask(cluster)[1], prefetch)
+    assert (state(log_in_on(page, newcomer).follow()), is_logged_in(payer)) == ("form", False)
 
 
 def test_a_login_at_a_provider_carries_the_pages_decision_about_the_wallet(cluster, provider):

@@ -11,6 +11,9 @@ after a reload, and in a second tab:
     refunded                            at once
     cancelled                           at once, with a notice
     expired                             at once, with a notice
+    lost                                at once, with a warning
+
+A sale is lost if its code has been shown and a recovery has since dropped its request. It may have been paid.
 
 Each form names the sale that its page showed, so a stale page cannot affect a newer sale. htmx replaces the screen
 without loading a page, because a browser plays a sound only in a document that has been tapped.
@@ -18,6 +21,7 @@ without loading a page, because a browser plays a sound only in a document that 
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from hashlib import sha256
 from typing import Annotated, Any, NamedTuple, Self
 from uuid import UUID
@@ -71,10 +75,13 @@ class Seller(ABC):
 
 
 class _Position(NamedTuple):
-    """The cookie: the current sale, the state in which the previous sale ended, and the last paid sale."""
+    """The cookie: the current sale, the last paid sale, and what the screen has last seen.
+
+    ``last_state`` is the state in which the previous sale ended, or "open" once this sale's code has been shown.
+    """
 
     request_id: str
-    previous_state: str = ""
+    last_state: str = ""
     last_paid_id: str = ""
 
     @classmethod
@@ -101,8 +108,15 @@ def _state_of(view: WatchTillResponse) -> str:
 async def show(request: Request, seller: Seller, position: _Position | None = None) -> Response:
     """Respond with the screen of the current sale. After a form that htmx did not send, redirect to it."""
     position = position or _Position.read(request, seller)
-    while (state := _state_of(view := await seller.read(position.request_id))) not in ("new", "open", "paid"):
+    while True:
+        state = _state_of(view := await seller.read(position.request_id))
+        if state == "new" and position.last_state == "open":
+            state = "lost"
+        if state in ("new", "open", "paid"):
+            break
         position = position.after(state)
+    if state == "open":
+        position = position._replace(last_state=state)
     is_htmx = "hx-request" in request.headers
     if is_htmx or request.method == "GET":
         context = await _describe(seller, position, view)
@@ -150,18 +164,13 @@ def _status_of(error: ClientError) -> int:
 
 async def _start(request: Request, seller: Seller, form: NewRequest) -> Response:
     position = _Position.read(request, seller)
-    if form.payment_id != position.request_id:
+    # The ID of a lost sale must not be used again, because the sale's payment would pass for the new customer's.
+    if form.payment_id != position.request_id or position.last_state == "open":
         return await show(request, seller, position)
     try:
         await seller.read(position.request_id)  # The console must not become an API for keys that are not tills.
-        created = await form.create(seller.console, seller.caller)
-        # A recovery has lost this ID's request and kept its payment, which must not pass for the new customer's.
-        if created.status == pb.PAYMENT_REQUEST_STATUS_PAID and created.expires_at == created.created_at:
-            position = position.after("new")
-    except IdempotencyConflict:
-        # The sale already has another amount, and is shown with it, unless a recovery has lost its request.
-        if _state_of(await seller.read(position.request_id)) == "new":
-            position = position.after("new")
+        with suppress(IdempotencyConflict):  # The sale already has another amount, and is shown with it.
+            await form.create(seller.console, seller.caller)
     except ClientError as error:
         return _refuse(request, explain(error), _status_of(error))
     return await show(request, seller, position)
