@@ -1906,8 +1906,9 @@ class ListPaymentsRequest(google.protobuf.message.Message):
     """If true, the response includes `person_names`. Only the web console may set it."""
     sale_search: builtins.str
     """Selects the committed payments and authorizations that the user has received, by the six digits on their
-    receipt (`664-846`) or by a part of the payer's name. That name is the entry in `merchant_names` or
-    `person_names`, or else the payer's account. At most 100 characters. Only the web console may set it, and it
+    receipt (`664-846`) or by a part of the payer's user name or of the entry in `merchant_names` or
+    `person_names`. A full name finds everybody whose name is shortened alike.
+    At most 100 characters. Only the web console may set it, and it
     must be repeated with each page token.
     """
     @property

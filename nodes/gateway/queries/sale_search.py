@@ -1,7 +1,8 @@
 """Finds a user's sales by the reference on a receipt, or by the payer's name.
 
 Neither is a term of the search index, so the sales are examined one by one. A name is matched only in the form in
-which the user sees it. Otherwise, a series of searches would reveal the rest of the name.
+which the user sees it, and a full name that is typed is shortened to that form. Otherwise, a series of searches
+would reveal the rest of the name.
 """
 
 from collections.abc import Sequence
@@ -10,6 +11,7 @@ from functools import cache
 from msgspec.structs import replace
 
 from interbank.names import format_transaction_id
+from nodes.core.display_names import shorten_name
 from nodes.core.kinds import REFUNDABLE
 from nodes.core.models import Decision, Kind
 from nodes.core.name_search import NameSearch
@@ -43,9 +45,14 @@ async def choose_sales(store: GatewayStore, read: Sequence[Decision], user: str,
         return [sale for transaction_id, sale in sales.items() if short_reference(transaction_id) == reference]
     names = await find_merchant_names(store, sales.values(), user)
     names |= await find_person_names(store, sales.values(), user)
-    matches = cache(NameSearch(text).matches)
+    typed, shortened = NameSearch(text), shorten_name(text).casefold() if " " in text.strip() else None
+
+    @cache
+    def matches(name: str, payer: str, bank: str) -> bool:
+        return typed.matches(name, payer if name else f"{payer}@{bank}") or name.casefold() == shortened
+
     return [
         sale
         for transaction_id, sale in sales.items()
-        if matches(names.get(transaction_id) or f"{sale.transaction.payer}@{sale.transaction.payer_bank}")
+        if matches(names.get(transaction_id, ""), sale.transaction.payer, sale.transaction.payer_bank)
     ]
