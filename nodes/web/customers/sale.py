@@ -133,13 +133,12 @@ async def show(request: Request, seller: Seller, position: _Position | None = No
 async def _describe(seller: Seller, position: _Position, view: WatchTillResponse) -> dict[str, Any]:
     state = _state_of(view)
     context = {"state": state, "view": view, "position": position, "seller": seller}
-    paid = None
+    last = view
     if state == "new":
         context["banks"] = await seller.read_banks(view)
-        paid = (await seller.read(position.last_paid_id)).sale if position.last_paid_id else None
-    elif state == "paid":
-        context["payer_name"], paid = await seller.read_payer_name(view), view.sale
-    if paid and paid.payment_transaction_id:
+        last = await seller.read(position.last_paid_id) if position.last_paid_id else view
+    if (paid := last.sale).payment_transaction_id:
+        context["payer_name"] = await seller.read_payer_name(last)
         left_s = paid.ended_at.ToMicroseconds() / 1e6 + UNDO_S - clock.now_s()
         context |= {"paid": paid, "undo_s": 0 if paid.refunded_minor else max(0, int(left_s))}
     return context

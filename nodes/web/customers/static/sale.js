@@ -38,6 +38,7 @@
     const screen = document.getElementById("screen");
     if (screen === shown) return;
     shown = screen;
+    document.getElementById("toast").replaceChildren(); // Its message was about the previous screen.
     screen.querySelector("[name=amount]")?.focus();
     if (screen.matches(".is-paid")) {
       ring(screen.dataset.sale).catch(() => {});
