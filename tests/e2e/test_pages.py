@@ -580,6 +580,20 @@ def test_a_sale_that_is_paid_before_its_cancellation_stays_paid_until_its_own_pa
 
 
 @pytest.mark.slow
+def test_the_undo_of_an_earlier_sale_names_its_payer(cluster, counter):
+    client, start = counter
+    accounts = [{"bank": "ICICI", "opening_minor": 500}]
+    anna = add_user(cluster, "ROLE_CUSTOMER", accounts=accounts, display_name="Anna Schmidt")
+    wait_until(lambda: not find_user(cluster, anna).accounts[0].is_pending, "the account")
+    code = sell(start, "2")
+    with cluster.client(anna) as member:
+        member.approve(open_codes(client)[200], f"{anna}@ICICI")
+    cancelled = press(sell(press(reload(code), "/next"), "2"), "/cancel")
+    assert cancelled.texts("#last-sale bdi") == ["Anna S."]
+    assert "Anna S." in cancelled.attribute(".undo", "hx-confirm")
+
+
+@pytest.mark.slow
 @pytest.mark.ci
 def test_a_sale_that_a_recovery_lost_is_reported_and_its_id_is_not_used_again(counter, monkeypatch):
     _, start = counter
@@ -1215,6 +1229,17 @@ def test_one_prompt_asks_for_the_balances_of_several_accounts_only_once(cluster,
         assert (pay_with_one_prompt(form, device).texts(".balance"), len(lookups)) == (["₹18.00"], 1)
 
 
+def test_only_a_payment_that_returns_to_no_shop_keeps_the_wallet_open(cluster, newcomer):
+    def renews_wallet(page):
+        assert state(page) == "receipt"
+        return "session-" in page.headers.get("set-cookie", "")
+
+    member = log_in(cluster, newcomer)
+    receipt = scan(member, "/to/shop@HDFC").form(amount="1").submit()
+    at_shop = member.get(ask(cluster, return_url="http://localhost:8000/thanks")[1]).form().submit().follow()
+    assert [*map(renews_wallet, (receipt, reload(receipt), at_shop))] == [True, False, False]
+
+
 def test_a_receipt_offers_a_login_instead_of_a_wallet_that_is_closed_or_somebody_elses(cluster, newcomer):
     for payer in (Visitor(cluster.url), log_in(cluster, "bob")):
         link = ask(cluster)[1]
@@ -1567,6 +1592,8 @@ def test_the_wallet_leads_back_to_the_till_only_on_a_paired_phone(cluster, trade
     phone = log_in(cluster, "bob")
     assert not phone.get("/account").select("[href='/till']")
     phone.post("/till/pair", token=pairing_code(name, stall), is_confirmed="true")
+    assert phone.post("/logout", csrf_token=phone.csrf_token("/logout")).location == "/till"
+    phone.post("/login", user="bob", password="bob123")
     phone.get("/account").follow("[href='/till']").follow("[href='/till/payments']").form("/till/leave").submit()
     assert not phone.get("/account").select("[href='/till']")
 
@@ -1859,11 +1886,11 @@ def test_a_merchant_finds_her_own_sales_by_reference_or_by_the_name_that_she_is_
         return [link.get("href").removeprefix("/payments/") for link in page.select(".found a")]
 
     reference = short_reference(paid.transaction_id)
-    for text in (reference, reference.replace("-", ""), "Anna S.", " aNN "):
+    for text in (reference, reference.replace("-", ""), "Anna S.", " aNN ", anna, "anna schmidt", "Anna Sauer"):
         assert find(text) == [paid.transaction_id], text
     assert find("alice") == [unnamed.transaction_id]
     others = [short_reference(payment.transaction_id) for payment in (elsewhere, spent)]
-    for text in ("Schmidt", "Anna Sc", "", ".", *others):
+    for text in ("Schmidt", "Anna Meier", "", ".", *others):
         assert find(text) == [], text
     assert stall.get("/account/takings/search", q="a" * 101).status == 400
 

@@ -44,8 +44,7 @@ from interbank.v1 import payment_pb2 as pb
 from nodes.common.clock import clock
 from nodes.http_server.statements import download, read_parts
 from nodes.web.customers.amounts import read_amount
-from nodes.web.customers.cookie_jar import get_cookie
-from nodes.web.customers.cookies import till_cookie_name
+from nodes.web.customers.cookies import has_till_cookie
 from nodes.web.customers.desk import is_desk
 from nodes.web.customers.pages import live, page, receipt, redirect, render
 from nodes.web.customers.problems import localize
@@ -107,7 +106,7 @@ async def account(
     if session.role == "auditor" and not search.user:
         return redirect("/accounts")
     activity = await _read_activity(console, session, search)
-    is_till = bool(get_cookie(request, till_cookie_name(console.server.tls)))
+    is_till = has_till_cookie(request, console.server.tls)
     has_mandates = session.role == "customer" and await _may_have_mandates(console, session)
     links = {"is_till": is_till, "is_desk": is_desk(request, session), "has_mandates": has_mandates}
     return page(request, "account.html.j2", 200, **links, **activity)

@@ -78,6 +78,7 @@ from nodes.web.customers.sessions import (
     enter_new_session,
     is_wallet_open,
     list_providers,
+    postpone_idle_deadline,
     report_activity,
     requires_role_for,
     wait_in,
@@ -401,7 +402,11 @@ async def _show_state(
             if not (checkout.return_url or tops_up):
                 details["balance_minor"] = await _read_balance(console, session, payment, answer)
                 details["has_wallet"] = link.is_in_console or await is_wallet_open(request, console, session.user)
-            return _page(request, state, link, checkout, 200, is_new=bool(order), **details)
+            response = _page(request, state, link, checkout, 200, is_new=bool(order), **details)
+            is_login = hasattr(request.state, "has_new_wallet")  # An older cookie must not replace the new one.
+            if details.get("has_wallet") and answer.result is Result.COMMITTED and not is_login:
+                postpone_idle_deadline(request, console, response, "/")
+            return response
         case State.LOGIN_FIRST:  # a new login, so that no attempt has to keep a password
             error = _(_NO_FRESH_LOGIN) if view.cannot_authenticate_afresh else ""
             return await show_login(request, console, link, error=error, user=session.user)

@@ -145,6 +145,11 @@ def till_cookie_name(tls: Tls) -> str:
     return f"till-{tls.identity.cluster}"
 
 
+def has_till_cookie(request: Request, tls: Tls) -> bool:
+    """Return whether this browser has been paired as a till. The till may since have been unpaired."""
+    return bool(cookie_jar.get_cookie(request, till_cookie_name(tls)))
+
+
 def _name(kind: _Kind, tls: Tls) -> str:
     # Browsers do not separate cookies by port, and one host may run the consoles of several clusters.
     return f"{kind}-{hashlib.sha256(tls.ca_pem).hexdigest()[:8]}"

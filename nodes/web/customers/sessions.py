@@ -412,20 +412,25 @@ def _idle_deadline_s(console: Console) -> int:
 async def report_activity(request: Request, console: CurrentConsole, _session: CurrentSession) -> Response:
     """Respond with the number of seconds until the session's idle deadline.
 
-    A POST also postpones the deadline. No other request extends a session, so pages that refresh themselves do not
-    keep it alive. activity.js sends the POST when a person clicks, types or scrolls, and receive.js sends it while
-    a stall's screen is visible.
+    A POST also postpones the deadline. Only a payment extends a session too, so pages that refresh themselves do
+    not keep it alive. activity.js sends the POST when a person clicks, types or scrolls, and receive.js sends it
+    while a stall's screen is visible.
     """
     response = PlainTextResponse(str(request.state.cookie.remaining_s))
     if request.method == "POST":
         # Work in the console keeps the approval page's cookie valid too, but not the other way round.
         is_approval = request.url.path.startswith(cookies.APPROVAL_PATH)
         for path in [cookies.APPROVAL_PATH] if is_approval else ["/", cookies.APPROVAL_PATH]:
-            with suppress(Unauthenticated):
-                cookie = cookies.read_cookie(request, console.server.tls, path)
-                extended = cookie._replace(idle_deadline_s=_idle_deadline_s(console))
-                cookies.write_cookie(request, response, console.server.tls, extended, path)
+            postpone_idle_deadline(request, console, response, path)
     return response
+
+
+def postpone_idle_deadline(request: Request, console: Console, response: Response, path: str) -> None:
+    """Renew the request's cookie for the page at ``path``, unless that cookie is missing or has timed out."""
+    with suppress(Unauthenticated):
+        cookie = cookies.read_cookie(request, console.server.tls, path)
+        extended = cookie._replace(idle_deadline_s=_idle_deadline_s(console))
+        cookies.write_cookie(request, response, console.server.tls, extended, path)
 
 
 async def list_providers(request: Request, console: Console) -> list[str]:
@@ -472,8 +477,9 @@ async def login_page(
 
 @router.post("/logout")
 async def log_out(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
-    """End the session, and go to the login page."""
-    return await end_session(request, console, session, redirect("/login"))
+    """End the session, and go to the login page, or back to the till on a phone that is paired as one."""
+    target = "/till" if cookies.has_till_cookie(request, console.server.tls) else "/login"
+    return await end_session(request, console, session, redirect(target))
 
 
 async def end_session(request: Request, console: Console, session: Session, response: Response) -> Response:

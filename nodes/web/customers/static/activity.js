@@ -1,5 +1,5 @@
 // Extends the session while a person uses the page, and leaves the page when the session may have ended.
-// The server enforces the idle timeout. No other request extends a session.
+// The server enforces the idle timeout.
 (() => {
   const REPORT_INTERVAL_MS = 5000;
   const CHECK_INTERVAL_MS = 1000;
