@@ -1886,7 +1886,15 @@ def test_a_merchant_finds_her_own_sales_by_reference_or_by_the_name_that_she_is_
         return [link.get("href").removeprefix("/payments/") for link in page.select(".found a")]
 
     reference = short_reference(paid.transaction_id)
-    for text in (reference, reference.replace("-", ""), "Anna S.", " aNN ", anna, "anna schmidt", "Anna Sauer"):
+    for text in (
+        reference,
+        reference.replace("-", ""),
+        "Anna S.",
+        " aNN ",
+        f"{anna}@HDFC",
+        "anna schmidt",
+        "Anna Sauer",
+    ):
         assert find(text) == [paid.transaction_id], text
     assert find("alice") == [unnamed.transaction_id]
     others = [short_reference(payment.transaction_id) for payment in (elsewhere, spent)]

@@ -45,14 +45,15 @@ async def choose_sales(store: GatewayStore, read: Sequence[Decision], user: str,
         return [sale for transaction_id, sale in sales.items() if short_reference(transaction_id) == reference]
     names = await find_merchant_names(store, sales.values(), user)
     names |= await find_person_names(store, sales.values(), user)
-    typed, shortened = NameSearch(text), shorten_name(text).casefold() if " " in text.strip() else None
+    typed = NameSearch(text.partition("@")[0])
+    shortened = shorten_name(text).casefold() if " " in text.strip() else None
 
     @cache
-    def matches(name: str, payer: str, bank: str) -> bool:
-        return typed.matches(name, payer if name else f"{payer}@{bank}") or name.casefold() == shortened
+    def matches(name: str, payer: str) -> bool:
+        return typed.matches(name, payer) or name.casefold() == shortened
 
     return [
         sale
         for transaction_id, sale in sales.items()
-        if matches(names.get(transaction_id, ""), sale.transaction.payer, sale.transaction.payer_bank)
+        if matches(names.get(transaction_id, ""), sale.transaction.payer)
     ]

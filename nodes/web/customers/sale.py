@@ -13,7 +13,8 @@ after a reload, and in a second tab:
     expired                             at once, with a notice
     lost                                at once, with a warning
 
-A sale is lost if its code has been shown and a recovery has since dropped its request. It may have been paid.
+A sale is lost if its code has been shown, and a recovery has since dropped its request or the phone has been
+paired again. Such a sale may have been paid.
 
 Each form names the sale that its page showed, so a stale page cannot affect a newer sale. htmx replaces the screen
 without loading a page, because a browser plays a sound only in a document that has been tapped.
