@@ -271,9 +271,8 @@ def test_every_kind_of_live_page_replaces_a_silent_connection_and_shows_what_it_
         link = shop.create_payment_request("shop@HDFC", "7.31", "INR").url
         rival = open_page(cluster, "bob", proxy.url + urlsplit(link).path)
         auditor = open_page(cluster, "eve", f"{proxy.url}/payments")
-        alice.pay("alice@HDFC", "shop@HDFC", "1", "INR")  # A day without sales has no total.
         home = open_page(cluster, "shop", f"{proxy.url}/account")
-        expect(sales := home.get_by_label("Today").locator("strong").first).to_contain_text("₹")
+        expect(sales := home.get_by_role("link", name="Takings today").locator("strong")).to_contain_text("₹")
         sales_before = sales.inner_text()
         stall = open_page(cluster, "shop", f"{proxy.url}/account/receive/payments")
         alice.pay("alice@HDFC", "shop@HDFC", "1", "INR", memo="before the silence")

@@ -119,7 +119,7 @@ VALID: dict[str, Callable[[random.Random], Message]] = {
     "GetPaymentRequest": lambda rng: pb.GetPaymentRequestRequest(request_id=request_id(rng), user="alice"),
     "ListPaymentRequests": _list_requests,
     "CancelPaymentRequest": lambda rng: pb.CancelPaymentRequestRequest(request_id=request_id(rng)),
-    "UndoSale": lambda rng: pb.UndoSaleRequest(request_id=request_id(rng)),
+    "UndoSale": lambda rng: pb.UndoSaleRequest(request_id=rng.choice([request_id(rng), PAID_REQUEST_ID])),
     "CheckLinks": lambda rng: pb.CheckLinksRequest(links=map(_link, rng.choices(history.REQUESTS, k=3))),
     "GetCheckout": lambda rng: pb.GetCheckoutRequest(link=_link(rng.choice(history.REQUESTS))),
     "GetOwnCheckout": lambda rng: pb.GetOwnCheckoutRequest(link=_link(rng.choice(history.REQUESTS))),

@@ -5,6 +5,7 @@ After you add a kind, the failures of this file list what the kind still lacks.
 
 import re
 from pathlib import Path
+from types import SimpleNamespace
 from typing import get_args
 
 import pytest
@@ -66,7 +67,9 @@ def view_of(kind, user="alice"):
 
 
 def macros(template):
-    return TEMPLATES.get_template(template).module
+    return TEMPLATES.get_template(template).make_module(
+        {"config": SimpleNamespace(bank_suffix=""), "session": None}
+    )
 
 
 # -- the rules ------------------------------------------------------------------

@@ -11,7 +11,8 @@ from nodes.web.staff.app import ALL_SCREENS
 
 LINK = "/pay/" + "A" * 43
 NOT_PAGES = re.compile(
-    r"/activate|/activity|/send/.+|/(login|manifest|static|till|pay)\b.*|.*/(live|actions|attempts|today|export|_new)"
+    r"/activate|/activity|/send/.+|/(login|manifest|static|till|pay)\b.*"
+    r"|.*/(live|actions|attempts|today|drawer|export|_new)"
 )
 
 
