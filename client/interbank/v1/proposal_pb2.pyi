@@ -74,6 +74,36 @@ PROPOSAL_STATE_CANCELLED: ProposalState.ValueType  # 8
 """The gateway cancelled the proposal, for example because its subject changed or its proposer was disabled."""
 Global___ProposalState: typing_extensions.TypeAlias = ProposalState
 
+class _StepState:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _StepStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_StepState.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    STEP_STATE_UNSPECIFIED: _StepState.ValueType  # 0
+    STEP_STATE_LEFT: _StepState.ValueType  # 1
+    """The step has not been carried out yet."""
+    STEP_STATE_DONE: _StepState.ValueType  # 2
+    """The step has taken effect, through this proposal or earlier."""
+    STEP_STATE_DECLINED: _StepState.ValueType  # 3
+    """A bank declined the step."""
+    STEP_STATE_SKIPPED: _StepState.ValueType  # 4
+    """The step is listed only for information, such as a debit on a bank statement."""
+
+class StepState(_StepState, metaclass=_StepStateEnumTypeWrapper):
+    """How far one part of a proposed request has come."""
+
+STEP_STATE_UNSPECIFIED: StepState.ValueType  # 0
+STEP_STATE_LEFT: StepState.ValueType  # 1
+"""The step has not been carried out yet."""
+STEP_STATE_DONE: StepState.ValueType  # 2
+"""The step has taken effect, through this proposal or earlier."""
+STEP_STATE_DECLINED: StepState.ValueType  # 3
+"""A bank declined the step."""
+STEP_STATE_SKIPPED: StepState.ValueType  # 4
+"""The step is listed only for information, such as a debit on a bank statement."""
+Global___StepState: typing_extensions.TypeAlias = StepState
+
 @typing.final
 class Proposal(google.protobuf.message.Message):
     """An operator's request that needs approval by a second operator."""
@@ -115,6 +145,7 @@ class Proposal(google.protobuf.message.Message):
     LINK_FIELD_NUMBER: builtins.int
     INVITED_USER_FIELD_NUMBER: builtins.int
     INVITED_ROLE_FIELD_NUMBER: builtins.int
+    STEPS_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The ID of the proposal. It is random, so it never refers to a different request, even after the gateway
     restarts.
@@ -171,6 +202,10 @@ class Proposal(google.protobuf.message.Message):
         has been used or voided, or either operator has been changed.
         """
 
+    @property
+    def steps(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ProposalStep]:
+        """The parts of a request that has several, with their present states. Only `GetProposal` returns them."""
+
     def __init__(
         self,
         *,
@@ -189,11 +224,50 @@ class Proposal(google.protobuf.message.Message):
         link: interbank.v1.activation_pb2.ActivationLink | None = ...,
         invited_user: builtins.str = ...,
         invited_role: interbank.v1.access_pb2.Role.ValueType = ...,
+        steps: collections.abc.Iterable[Global___ProposalStep] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["expires_at", b"expires_at", "link", b"link", "proposed_at", b"proposed_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["decided_by", b"decided_by", "details", b"details", "duplicate_proposal_ids", b"duplicate_proposal_ids", "duplicate_transaction_ids", b"duplicate_transaction_ids", "expires_at", b"expires_at", "explanation", b"explanation", "id", b"id", "invited_role", b"invited_role", "invited_user", b"invited_user", "link", b"link", "proposed_at", b"proposed_at", "proposer", b"proposer", "state", b"state", "title", b"title", "transaction_id", b"transaction_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["decided_by", b"decided_by", "details", b"details", "duplicate_proposal_ids", b"duplicate_proposal_ids", "duplicate_transaction_ids", b"duplicate_transaction_ids", "expires_at", b"expires_at", "explanation", b"explanation", "id", b"id", "invited_role", b"invited_role", "invited_user", b"invited_user", "link", b"link", "proposed_at", b"proposed_at", "proposer", b"proposer", "state", b"state", "steps", b"steps", "title", b"title", "transaction_id", b"transaction_id"]) -> None: ...
 
 Global___Proposal: typing_extensions.TypeAlias = Proposal
+
+@typing.final
+class ProposalStep(google.protobuf.message.Message):
+    """One part of a proposed request, such as one deposit of a batch."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ACTION_FIELD_NUMBER: builtins.int
+    ACCOUNT_FIELD_NUMBER: builtins.int
+    NAME_FIELD_NUMBER: builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+    NOTE_FIELD_NUMBER: builtins.int
+    STATE_FIELD_NUMBER: builtins.int
+    action: builtins.str
+    """What the step does, in a few words, such as `Deposit` or `Close the account`."""
+    account: builtins.str
+    """The account that the step changes, written `user@BANK`, if there is one."""
+    name: builtins.str
+    """The merchant name or the display name of the person whom the step concerns, if there is one."""
+    amount_minor: builtins.int
+    """The amount that the step moves, in minor units of the cluster's currency, or 0."""
+    note: builtins.str
+    """Further information for the approver, such as the text of a transfer or the reason for a decline."""
+    state: Global___StepState.ValueType
+    """How far the step has come, according to the gateway's records."""
+    def __init__(
+        self,
+        *,
+        action: builtins.str = ...,
+        account: builtins.str = ...,
+        name: builtins.str = ...,
+        amount_minor: builtins.int = ...,
+        note: builtins.str = ...,
+        state: Global___StepState.ValueType = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "action", b"action", "amount_minor", b"amount_minor", "name", b"name", "note", b"note", "state", b"state"]) -> None: ...
+
+Global___ProposalStep: typing_extensions.TypeAlias = ProposalStep
 
 @typing.final
 class ListProposalsRequest(google.protobuf.message.Message):
@@ -230,6 +304,45 @@ class ListProposalsResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["proposals", b"proposals", "second_approver", b"second_approver"]) -> None: ...
 
 Global___ListProposalsResponse: typing_extensions.TypeAlias = ListProposalsResponse
+
+@typing.final
+class GetProposalRequest(google.protobuf.message.Message):
+    """The request message of `GetProposal`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ID_FIELD_NUMBER: builtins.int
+    id: builtins.str
+    """The ID of the proposal. Required."""
+    def __init__(
+        self,
+        *,
+        id: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["id", b"id"]) -> None: ...
+
+Global___GetProposalRequest: typing_extensions.TypeAlias = GetProposalRequest
+
+@typing.final
+class GetProposalResponse(google.protobuf.message.Message):
+    """The response message of `GetProposal`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PROPOSAL_FIELD_NUMBER: builtins.int
+    @property
+    def proposal(self) -> Global___Proposal:
+        """The proposal."""
+
+    def __init__(
+        self,
+        *,
+        proposal: Global___Proposal | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["proposal", b"proposal"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["proposal", b"proposal"]) -> None: ...
+
+Global___GetProposalResponse: typing_extensions.TypeAlias = GetProposalResponse
 
 @typing.final
 class AcceptProposalRequest(google.protobuf.message.Message):

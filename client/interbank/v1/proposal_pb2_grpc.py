@@ -49,6 +49,11 @@ class ProposalServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_proposal__pb2.ListProposalsRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_proposal__pb2.ListProposalsResponse.FromString,
                 _registered_method=True)
+        self.GetProposal = channel.unary_unary(
+                '/interbank.v1.ProposalService/GetProposal',
+                request_serializer=interbank_dot_v1_dot_proposal__pb2.GetProposalRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_proposal__pb2.GetProposalResponse.FromString,
+                _registered_method=True)
         self.AcceptProposal = channel.unary_unary(
                 '/interbank.v1.ProposalService/AcceptProposal',
                 request_serializer=interbank_dot_v1_dot_proposal__pb2.AcceptProposalRequest.SerializeToString,
@@ -76,6 +81,13 @@ class ProposalServiceServicer(object):
 
     def ListProposals(self, request, context):
         """Returns the proposals that are waiting, are running or have recently ended, newest first.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetProposal(self, request, context):
+        """Returns one proposal with its `steps`. The call fails with `NOT_FOUND` if the proposal does not exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -110,6 +122,11 @@ def add_ProposalServiceServicer_to_server(servicer, server):
                     servicer.ListProposals,
                     request_deserializer=interbank_dot_v1_dot_proposal__pb2.ListProposalsRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_proposal__pb2.ListProposalsResponse.SerializeToString,
+            ),
+            'GetProposal': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetProposal,
+                    request_deserializer=interbank_dot_v1_dot_proposal__pb2.GetProposalRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_proposal__pb2.GetProposalResponse.SerializeToString,
             ),
             'AcceptProposal': grpc.unary_unary_rpc_method_handler(
                     servicer.AcceptProposal,
@@ -159,6 +176,33 @@ class ProposalService(object):
             '/interbank.v1.ProposalService/ListProposals',
             interbank_dot_v1_dot_proposal__pb2.ListProposalsRequest.SerializeToString,
             interbank_dot_v1_dot_proposal__pb2.ListProposalsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetProposal(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.ProposalService/GetProposal',
+            interbank_dot_v1_dot_proposal__pb2.GetProposalRequest.SerializeToString,
+            interbank_dot_v1_dot_proposal__pb2.GetProposalResponse.FromString,
             options,
             channel_credentials,
             insecure,

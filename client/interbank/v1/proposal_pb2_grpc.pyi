@@ -43,6 +43,22 @@ _ProposalServiceListProposalsType = typing_extensions.TypeVar(
     ],
 )
 
+_ProposalServiceGetProposalType = typing_extensions.TypeVar(
+    '_ProposalServiceGetProposalType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.proposal_pb2.GetProposalRequest,
+        interbank.v1.proposal_pb2.GetProposalResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.proposal_pb2.GetProposalRequest,
+        interbank.v1.proposal_pb2.GetProposalResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.proposal_pb2.GetProposalRequest,
+        interbank.v1.proposal_pb2.GetProposalResponse,
+    ],
+)
+
 _ProposalServiceAcceptProposalType = typing_extensions.TypeVar(
     '_ProposalServiceAcceptProposalType',
     grpc.UnaryUnaryMultiCallable[
@@ -75,7 +91,7 @@ _ProposalServiceRejectProposalType = typing_extensions.TypeVar(
     ],
 )
 
-class ProposalServiceStub(typing.Generic[_ProposalServiceListProposalsType, _ProposalServiceAcceptProposalType, _ProposalServiceRejectProposalType]):
+class ProposalServiceStub(typing.Generic[_ProposalServiceListProposalsType, _ProposalServiceGetProposalType, _ProposalServiceAcceptProposalType, _ProposalServiceRejectProposalType]):
     """Lets operators list, accept and reject proposed changes. The gateway serves it.
 
     If the cluster requires a second approver (`ApplyBanksRequest.second_approver`), a call that needs approval does
@@ -95,6 +111,10 @@ class ProposalServiceStub(typing.Generic[_ProposalServiceListProposalsType, _Pro
             interbank.v1.proposal_pb2.ListProposalsResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
+            interbank.v1.proposal_pb2.GetProposalRequest,
+            interbank.v1.proposal_pb2.GetProposalResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
             interbank.v1.proposal_pb2.AcceptProposalRequest,
             interbank.v1.proposal_pb2.AcceptProposalResponse,
         ],
@@ -111,6 +131,10 @@ class ProposalServiceStub(typing.Generic[_ProposalServiceListProposalsType, _Pro
             interbank.v1.proposal_pb2.ListProposalsResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.proposal_pb2.GetProposalRequest,
+            interbank.v1.proposal_pb2.GetProposalResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.proposal_pb2.AcceptProposalRequest,
             interbank.v1.proposal_pb2.AcceptProposalResponse,
         ],
@@ -122,6 +146,9 @@ class ProposalServiceStub(typing.Generic[_ProposalServiceListProposalsType, _Pro
 
     ListProposals: _ProposalServiceListProposalsType
     """Returns the proposals that are waiting, are running or have recently ended, newest first."""
+
+    GetProposal: _ProposalServiceGetProposalType
+    """Returns one proposal with its `steps`. The call fails with `NOT_FOUND` if the proposal does not exist."""
 
     AcceptProposal: _ProposalServiceAcceptProposalType
     """Accepts another operator's proposal, runs the proposed request, and returns the proposal with the result. If
@@ -143,6 +170,10 @@ ProposalServiceAsyncStub: typing_extensions.TypeAlias = ProposalServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.proposal_pb2.ListProposalsRequest,
         interbank.v1.proposal_pb2.ListProposalsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.proposal_pb2.GetProposalRequest,
+        interbank.v1.proposal_pb2.GetProposalResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.proposal_pb2.AcceptProposalRequest,
@@ -174,6 +205,14 @@ class ProposalServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.proposal_pb2.ListProposalsResponse, collections.abc.Awaitable[interbank.v1.proposal_pb2.ListProposalsResponse]]:
         """Returns the proposals that are waiting, are running or have recently ended, newest first."""
+
+    @abc.abstractmethod
+    def GetProposal(
+        self,
+        request: interbank.v1.proposal_pb2.GetProposalRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.proposal_pb2.GetProposalResponse, collections.abc.Awaitable[interbank.v1.proposal_pb2.GetProposalResponse]]:
+        """Returns one proposal with its `steps`. The call fails with `NOT_FOUND` if the proposal does not exist."""
 
     @abc.abstractmethod
     def AcceptProposal(
