@@ -1,7 +1,7 @@
-"""Display names, which let a payer check who owns an account.
+"""Display names, which let a payer check who owns an account, and contacts, which tell namesakes apart for staff.
 
-A display name must be erasable, so it is not part of a `User` record, and no hash chain or text log may contain
-it. That includes error messages. See docs/reference/personal-data.md.
+Both must be erasable, so they are not part of a `User` record, and no hash chain or text log may contain
+them. That includes error messages. See docs/reference/personal-data.md.
 """
 
 import re
@@ -12,6 +12,7 @@ from nodes.core.merchants import MerchantNames, validate_merchant_name
 from nodes.core.models import Record
 from nodes.core.registry import RegistryError, User
 
+_CONTACT_MAX = 200
 _PUNCTUATION = " .-'\u2019\u00b7\u30fb\u200c\u200d"
 _RELATION = re.compile(r"(?<= )[a-z]/[a-z]\.?(?= )", re.IGNORECASE)
 """Matches an abbreviation such as s/o (son of), d/o or a/l, which is part of names in India and Southeast Asia."""
@@ -24,12 +25,29 @@ _SUFFIXES = re.compile(r"(?: (?:[JS]n?r|jun|sen|II|III|IV|Ph\.?D|M\.?D|MBA|Esq|[
 
 
 class DisplayName(Record, frozen=True):
-    """A user's display name. An erased name has an empty ``text``, and overrides older copies in a recovery."""
+    """A user's display name and contact. An erased value is empty, and overrides older copies in a recovery."""
 
     user: str
     text: str
     set_at_us: int
     """When the name was set or erased. It increases with every change, even if the clock is set back."""
+    contact: str = ""
+    """The user's email address or member number. Only staff may see it."""
+    contact_set_at_us: int = 0
+    """Like ``set_at_us``, for the contact. Each time is 0 if its value has never been set."""
+
+    @property
+    def is_contact_erased(self) -> bool:
+        """Whether the user has no contact because it was erased, or because the name was."""
+        return not self.contact and bool(self.contact_set_at_us or (self.set_at_us and not self.text))
+
+
+def parse_contact(text: str) -> str:
+    """Return an email address or member number without surplus spaces, or raise `ValueError`. It may be empty."""
+    contact = " ".join(unicodedata.normalize("NFC", text).split())
+    if len(contact) > _CONTACT_MAX or not contact.isprintable():
+        raise ValueError(f"must consist of at most {_CONTACT_MAX} visible characters")
+    return contact
 
 
 def parse_display_name(text: str) -> str:
@@ -76,7 +94,7 @@ def refuse_merchant_names(names: Mapping[str, str], merchants: MerchantNames) ->
 
 
 def has_left(user: User, retired_banks: Collection[str]) -> bool:
-    """Return whether all of a user's banks are retired, in which case the display name must be erased.
+    """Return whether all of a user's banks are retired, in which case the name and contact must be erased.
 
     A user who is only disabled or removed may still own money, and the name shows whose money it is.
     """

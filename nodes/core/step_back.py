@@ -45,6 +45,7 @@ class Repair(StrEnum):
     ENROLMENT = auto()
     IBAN = auto()
     DISPLAY_NAME = auto()
+    CONTACT = auto()
     MANDATE = auto()
     WEBHOOK_DELETED = auto()
     WEBHOOK_SUSPENDED = auto()

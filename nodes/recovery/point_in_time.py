@@ -344,7 +344,9 @@ async def _copy_user_tables(store: GatewayStore, latest: GatewayStore, at_us: in
                 if digest_password(row.password.password_hash) == users[row.user].password_digest
             ]
         elif change.table == DISPLAY_NAME:
-            rows = list(_erase_later_names(rows, at_us, result))
+            rows = list(
+                _erase_later_names([_erase_later_contact(row, at_us, result) for row in rows], at_us, result)
+            )
         elif change.table == WEBHOOK_ENDPOINT:
             rows = [
                 _take_endpoint_back(row, saved.get(row.id), users.get(row.user), at_us, result) for row in rows
@@ -352,6 +354,14 @@ async def _copy_user_tables(store: GatewayStore, latest: GatewayStore, at_us: in
         else:
             rows = [row for row in rows if row.registered_at_us <= at_us]
         await store.commit(GatewayChanges(rows=[replace(change, rows=rows)]))
+
+
+def _erase_later_contact(row: DisplayName, at_us: int, result: StepBack) -> DisplayName:
+    if row.contact_set_at_us <= at_us:
+        return row
+    result.note(Repair.CONTACT, row.user)
+    # An import may set the contact again, unless somebody erased it on purpose.
+    return replace(row, contact="", contact_set_at_us=0) if row.contact else row
 
 
 def _erase_later_names(rows: Iterable[DisplayName], at_us: int, result: StepBack) -> Iterable[DisplayName]:

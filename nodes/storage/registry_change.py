@@ -31,26 +31,36 @@ async def store_registry_change(
     await store.commit(GatewayChanges(chain=chain.take_changes(), registry=writes))
 
 
-async def changed_display_names(store: GatewayStore, texts: Mapping[str, str], now_us: int) -> list[DisplayName]:
-    """Return the rows that give each user the name in ``texts``, omitting the users who already have it."""
-    stored = {user: DisplayName(user, "", 0) for user in texts} | await store.registry.load_display_rows(texts)
-    return [
-        DisplayName(user, text, max(now_us, stored[user].set_at_us + 1))
-        for user, text in texts.items()
-        if text != stored[user].text
-    ]
+async def changed_display_names(
+    store: GatewayStore, texts: Mapping[str, str], now_us: int, contacts: Mapping[str, str] = MappingProxyType({})
+) -> list[DisplayName]:
+    """Return the rows that give users the names in ``texts`` and the ``contacts``, omitting unchanged rows.
+
+    An empty value erases. Erasing a name also erases the user's contact, unless ``contacts`` contains the user.
+    """
+    users = [*{**texts, **contacts}]
+    stored, rows = await store.registry.load_display_rows(users), []
+    for user in users:
+        new = old = stored.get(user, DisplayName(user, "", 0))
+        if (text := texts.get(user, old.text)) != old.text:
+            new = replace(new, text=text, set_at_us=max(now_us, old.set_at_us + 1))
+        if (contact := contacts.get(user, "" if texts.get(user) == "" else old.contact)) != old.contact:
+            new = replace(new, contact=contact, contact_set_at_us=max(now_us, old.contact_set_at_us + 1))
+        if new != old:
+            rows.append(new)
+    return rows
 
 
 async def erase_display_names(store: GatewayStore, users: Collection[str], now_us: int) -> None:
-    """Erase any display names of ``users``."""
+    """Erase any display names and contacts of ``users``."""
     if rows := await changed_display_names(store, dict.fromkeys(users, ""), now_us):
         await store.commit(GatewayChanges(registry=RegistryWrites(display_names=rows)))
 
 
 async def erase_departed(store: GatewayStore, retired_banks: Collection[str], now_us: int) -> None:
-    """Erase the display name of every user who `has_left`."""
+    """Erase the display name and the contact of every user who `has_left`."""
     offset = 0
     while rows := await store.registry.read_display_rows(offset, RECORDS_PAGE):
-        users = await store.registry.load_users([row.user for row in rows if row.text])
+        users = await store.registry.load_users([row.user for row in rows if row.text or row.contact])
         await erase_display_names(store, [name for name in users if has_left(users[name], retired_banks)], now_us)
         offset += len(rows)

@@ -56,6 +56,10 @@ _REPAIRS = {
         "These users have no display name, because it was set or erased later",
         "Run `cluster user set NAME --display-name TEXT`",
     ),
+    Repair.CONTACT: (
+        "These users have no email address or member number, because it was set or erased later",
+        "Repeat `cluster user import`, or run `cluster user set NAME --contact TEXT`",
+    ),
     Repair.MANDATE: (
         "These mandates were revoked later, and stay revoked",
         "If the payer did not want that, the merchant must ask for a new mandate",

@@ -171,6 +171,8 @@ class User(google.protobuf.message.Message):
     LINK_EXPIRES_AT_FIELD_NUMBER: builtins.int
     PASSKEYS_FIELD_NUMBER: builtins.int
     DISPLAY_NAME_FIELD_NUMBER: builtins.int
+    CONTACT_FIELD_NUMBER: builtins.int
+    IS_CONTACT_ERASED_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The user name, which is unique in the cluster."""
     role: interbank.v1.access_pb2.Role.ValueType
@@ -200,6 +202,10 @@ class User(google.protobuf.message.Message):
     """
     display_name: builtins.str
     """The user's full display name. It is empty if the user has none."""
+    contact: builtins.str
+    """The user's email address or member number. It is empty if the user has none."""
+    is_contact_erased: builtins.bool
+    """True if `contact` is empty because it or the display name was erased. An import must then not set it again."""
     @property
     def limits(self) -> Global___UserLimits:
         """The user's own limits on how much they may pay."""
@@ -250,9 +256,11 @@ class User(google.protobuf.message.Message):
         link_expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         passkeys: collections.abc.Iterable[interbank.v1.passkey_pb2.Passkey] | None = ...,
         display_name: builtins.str = ...,
+        contact: builtins.str = ...,
+        is_contact_erased: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["changed_at", b"changed_at", "default_limits", b"default_limits", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "default_limits", b"default_limits", "display_name", b"display_name", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant", "name", b"name", "needs_password", b"needs_password", "passkeys", b"passkeys", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "contact", b"contact", "default_limits", b"default_limits", "display_name", b"display_name", "is_contact_erased", b"is_contact_erased", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant", "name", b"name", "needs_password", b"needs_password", "passkeys", b"passkeys", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject"]) -> None: ...
 
 Global___User: typing_extensions.TypeAlias = User
 
@@ -773,6 +781,7 @@ class AddUserRequest(google.protobuf.message.Message):
     OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
     INVITE_FIELD_NUMBER: builtins.int
     DISPLAY_NAME_FIELD_NUMBER: builtins.int
+    CONTACT_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the new user. Required. It consists of 1 to 64 letters, digits, underscores, hyphens and single
     inner dots, starts with a letter or a digit, and is converted to lower case.
@@ -807,6 +816,10 @@ class AddUserRequest(google.protobuf.message.Message):
     """The person's name, given name first, which payers see in a shortened form. Optional. It consists of up to 64
     letters, digits, spaces, hyphens, apostrophes and full stops, and must not be the name of another merchant.
     """
+    contact: builtins.str
+    """The person's email address or member number, by which staff tell namesakes apart: up to 200 visible
+    characters. Optional. Only staff see it, and it is erased together with the display name.
+    """
     @property
     def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___UserAccount]:
         """The accounts to open for the user. Each account is opened by a separate transaction, as soon as its bank is
@@ -837,9 +850,10 @@ class AddUserRequest(google.protobuf.message.Message):
         operator_password: builtins.str = ...,
         invite: builtins.bool = ...,
         display_name: builtins.str = ...,
+        contact: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["limits", b"limits", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "actor", b"actor", "display_name", b"display_name", "idempotency_key", b"idempotency_key", "invite", b"invite", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "role", b"role", "subject", b"subject"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "actor", b"actor", "contact", b"contact", "display_name", b"display_name", "idempotency_key", b"idempotency_key", "invite", b"invite", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "role", b"role", "subject", b"subject"]) -> None: ...
 
 Global___AddUserRequest: typing_extensions.TypeAlias = AddUserRequest
 
@@ -898,6 +912,7 @@ class ChangeUserRequest(google.protobuf.message.Message):
     REMOVE_PASSKEYS_FIELD_NUMBER: builtins.int
     INVITE_FIELD_NUMBER: builtins.int
     DISPLAY_NAME_FIELD_NUMBER: builtins.int
+    CONTACT_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the user to change. Required."""
     role: interbank.v1.access_pb2.Role.ValueType
@@ -952,6 +967,10 @@ class ChangeUserRequest(google.protobuf.message.Message):
     """The user's new display name (see `AddUserRequest`). An empty string erases the name. If the field is not set,
     the name is unchanged.
     """
+    contact: builtins.str
+    """The user's new email address or member number (see `AddUserRequest`). An empty string erases it. If the field
+    is not set, the contact is unchanged, unless the request erases the display name, which erases both.
+    """
     @property
     def limits(self) -> Global___UserLimits:
         """The payment limits to set. A limit that is not set here is unchanged. To remove a limit, use
@@ -991,9 +1010,12 @@ class ChangeUserRequest(google.protobuf.message.Message):
         remove_passkeys: builtins.bool = ...,
         invite: builtins.bool = ...,
         display_name: builtins.str | None = ...,
+        contact: builtins.str | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "display_name", b"display_name", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "password_hash", b"password_hash", "role", b"role", "subject", b"subject"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "accounts", b"accounts", "actor", b"actor", "display_name", b"display_name", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "invite", b"invite", "is_disabled", b"is_disabled", "keep_mandates", b"keep_mandates", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_passkeys", b"remove_passkeys", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "role", b"role", "subject", b"subject"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_contact", b"_contact", "_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "contact", b"contact", "display_name", b"display_name", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "password_hash", b"password_hash", "role", b"role", "subject", b"subject"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_contact", b"_contact", "_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "accounts", b"accounts", "actor", b"actor", "contact", b"contact", "display_name", b"display_name", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "invite", b"invite", "is_disabled", b"is_disabled", "keep_mandates", b"keep_mandates", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_passkeys", b"remove_passkeys", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "role", b"role", "subject", b"subject"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_contact", b"_contact"]) -> typing.Literal["contact"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_display_name", b"_display_name"]) -> typing.Literal["display_name"] | None: ...
     @typing.overload
@@ -1238,6 +1260,7 @@ class ListUsersRequest(google.protobuf.message.Message):
     PAGE_SIZE_FIELD_NUMBER: builtins.int
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     SEARCH_FIELD_NUMBER: builtins.int
+    NAMES_FIELD_NUMBER: builtins.int
     prefix: builtins.str
     """If set, only users whose names start with this text are returned."""
     page_size: builtins.int
@@ -1245,10 +1268,16 @@ class ListUsersRequest(google.protobuf.message.Message):
     page_token: builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
     search: builtins.str
-    """If set, only users whose user name, display name or merchant name contain every word of this text are
-    returned. Case, accents and the order of the words are ignored. The text can have up to 200 characters. A
+    """If set, only users whose user name, display name, merchant name or contact contain every word of this text
+    are returned. Case, accents and the order of the words are ignored. The text can have up to 200 characters. A
     search of very many users can return a short or empty page that is not the last.
     """
+    @property
+    def names(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """If set, only the users who have these user names are returned, in one page. The list can contain up to 500
+        names, and cannot be combined with another field.
+        """
+
     def __init__(
         self,
         *,
@@ -1256,8 +1285,9 @@ class ListUsersRequest(google.protobuf.message.Message):
         page_size: builtins.int = ...,
         page_token: builtins.str = ...,
         search: builtins.str = ...,
+        names: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "search", b"search"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["names", b"names", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "search", b"search"]) -> None: ...
 
 Global___ListUsersRequest: typing_extensions.TypeAlias = ListUsersRequest
 

@@ -101,6 +101,11 @@ def parse_display_name(text: str) -> str:
     return text and _parse("display_name", text, display_names.parse_display_name)
 
 
+def parse_contact(text: str) -> str:
+    """Validate an email address or member number, which may be empty, and return its normalized form."""
+    return _parse("contact", text, display_names.parse_contact)
+
+
 def parse_subject(text: str) -> str:
     """Validate and return a user's subject, which is the user's ID at an OIDC provider."""
     check_field("subject", is_identifier(text), f"must be {IDENTIFIER_RULE}")
@@ -281,7 +286,11 @@ def _limits_to_proto(limits: UserLimits) -> pb.UserLimits:
 
 
 def user_to_proto(
-    user: User, pending: Collection[str], sessions: int, display_name: str, default_limits: UserLimits = NO_LIMITS
+    user: User,
+    pending: Collection[str],
+    sessions: int,
+    names: display_names.DisplayName | None,
+    default_limits: UserLimits = NO_LIMITS,
 ) -> pb.User:
     """Encode a user. ``pending`` are the banks that have yet to open the user's account."""
     message = pb.User(
@@ -296,10 +305,12 @@ def user_to_proto(
         else None,
         is_declared=user.declared is not None and not user.is_removed,
         sessions=sessions,
-        display_name=display_name,
         changed_by=user.changed_by,
         merchant=merchant_to_proto(user.merchant),
     )
+    if names:
+        message.display_name, message.contact = names.text, names.contact
+        message.is_contact_erased = names.is_contact_erased
     if user.identity:
         message.provider, message.subject = user.identity.provider, user.identity.subject
     if user.activation:

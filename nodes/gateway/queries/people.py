@@ -1,15 +1,44 @@
-"""The staff's search for users by name. It has no index and no cache, in which an erased name could survive."""
+"""How staff recognize and find users. There is no index and no cache, in which an erased name could survive."""
 
 import time
+from collections.abc import Collection
 from functools import partial
+from typing import NamedTuple
 
 from interbank.deadlines import deadlines
+from nodes.core.display_names import DisplayName
 from nodes.core.name_search import NameSearch
 from nodes.core.registry import User
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
+from nodes.storage.registry_tables import RegistryReader
 
 _STEP_ROWS = 500
+
+
+class Person(NamedTuple):
+    """What tells staff who a user is. Any field but ``user`` may be empty.
+
+    ``display_name`` and ``contact`` are erasable, so do not log or store them. Only staff may see ``contact``.
+    """
+
+    user: str
+    display_name: str
+    merchant_name: str
+    contact: str
+
+
+async def load_people(registry: RegistryReader, names: Collection[str]) -> dict[str, Person]:
+    """Return the `Person` of each named user, by user name. Users who do not exist are omitted."""
+    return await _describe(registry, (await registry.load_users(names)).values())
+
+
+async def _describe(registry: RegistryReader, users: Collection[User]) -> dict[str, Person]:
+    rows, people = await registry.load_display_rows([user.name for user in users]), {}
+    for user in users:
+        row = rows.get(user.name, DisplayName(user.name, "", 0))
+        people[user.name] = Person(user.name, row.text, user.merchant.name if user.merchant else "", row.contact)
+    return people
 
 
 async def find_users(
@@ -36,10 +65,6 @@ async def _step(
     users = await state.store.registry.read_users(after, limit, until)
     after = users[-1].name if len(users) == limit else ""
     if search:
-        names = await state.store.registry.load_display_names([user.name for user in users])
-        users = [
-            user
-            for user in users
-            if search.matches(user.name, names.get(user.name, ""), user.merchant.name if user.merchant else "")
-        ]
+        people = await _describe(state.store.registry, users)
+        users = [user for user in users if search.matches(*people[user.name])]
     return users, after

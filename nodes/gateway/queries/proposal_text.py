@@ -42,6 +42,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.attempts import find_prepared
 from nodes.gateway.queries.lookup import find_window
 from nodes.gateway.queries.mandates import find_grant
+from nodes.gateway.queries.people import load_people
 from nodes.gateway.queries.reversals import explain_decline, find_reversal, read_refundable
 from nodes.rpc.errors import FailedPrecondition, NotFound
 from nodes.wire.codec import hold_from_proto
@@ -49,7 +50,9 @@ from nodes.wire.codec import hold_from_proto
 _Detail = tuple[str, str]
 
 DISPLAY_NAME_LABEL = "Display name"
-"""The label of the only details whose text must not be logged."""
+CONTACT_LABEL = "Email or member number"
+ERASABLE_LABELS = DISPLAY_NAME_LABEL, CONTACT_LABEL
+"""The labels of the only details whose text must not be logged."""
 _DUPLICATE_AGE_MAX_US = 24 * 3600 * 10**6
 _DUPLICATE_SEARCH_MAX = 100
 _ACCOUNT_CHANGES = {
@@ -253,6 +256,7 @@ async def _describe_user_change(
         details.append(("Sessions", "The user is logged out everywhere."))
     if request.remove_merchant:
         details.append(("Merchant", "Removed: the user can no longer ask others for money."))
+    details += await _describe_new_contact(request, user, engine)
     details += _describe_common_fields(request, user, currency)
     subjects = ", ".join(dict.fromkeys(label.lower() for label, _ in details[1:-1])) or "nothing"
     if request.is_disabled or request.HasField("role") or request.HasField("subject"):
@@ -261,6 +265,17 @@ async def _describe_user_change(
     if user.role == Role.CUSTOMER and request.HasField("role") and Role(request.role) != user.role:
         details.insert(-1, ("Promotion", "The user's password and passkeys are removed."))
     return Description(f"Change the {user.role.name.lower()} {user.name}: {subjects}", details)
+
+
+async def _describe_new_contact(request: ChangeUserRequest, user: User, engine: PaymentEngine) -> list[_Detail]:
+    """Show the old contact beside the new one, because staff send activation links to that address."""
+    if not request.HasField("contact") and (request.display_name or not request.HasField("display_name")):
+        return []
+    people = await engine.query(lambda state: load_people(state.store.registry, [user.name]))
+    old, new = people[user.name].contact, codec.parse_contact(request.contact)
+    if new == old:
+        return [(CONTACT_LABEL, f"{new} (unchanged)")] if new else []
+    return [(CONTACT_LABEL, f"{new or 'Erased'} (before: {old or 'none'})")]
 
 
 def _describe_link(request: AddUserRequest | ChangeUserRequest) -> _Detail:
@@ -306,6 +321,8 @@ def _describe_common_fields(
             yield f"Limit per {period}", format_limit(getattr(requested, field)) + before
     if request.display_name or (isinstance(request, ChangeUserRequest) and request.HasField("display_name")):
         yield DISPLAY_NAME_LABEL, codec.parse_display_name(request.display_name) or "Erased: payers see no name."
+    if isinstance(request, AddUserRequest) and request.contact:
+        yield CONTACT_LABEL, codec.parse_contact(request.contact)
     if request.HasField("merchant"):  # The proposal's service has validated it.
         yield "Merchant name", request.merchant.name
         yield "Merchant sites", f"Payers can be sent back to {', '.join(request.merchant.origins) or 'no site'}"

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from interbank.names import is_user_name
 from nodes.common.clock import clock
 from nodes.common.errors import RECOVER_GATEWAY
-from nodes.core.display_names import has_left, refuse_merchant_names
+from nodes.core.display_names import DisplayName, has_left, refuse_merchant_names
 from nodes.core.merchants import MerchantNames, takes_new_name
 from nodes.core.providers import STAFF, Provider
 from nodes.core.registry import (
@@ -123,7 +123,7 @@ class LiveRegistry:
         user = (await state.store.registry.load_users([name])).get(name) if is_user_name(name) else None
         return user if user and self.admits(user) else None
 
-    async def commit_users(
+    async def commit_users(  # noqa: PLR0913 - the erasable values are not part of the records
         self,
         state: GatewayState,
         caller: Caller,
@@ -132,21 +132,27 @@ class LiveRegistry:
         password_hashes: Mapping[str, str],
         *,
         display_names: Mapping[str, str] = {},
+        contacts: Mapping[str, str] = {},
     ) -> list[User]:
         """Store changes to users, and return the users' new records. Call this in an engine query.
 
         ``changed`` contains the old and the new record of each user. ``why`` contains the actor and the reason.
-        ``display_names`` contains new names for some of these users, where an empty name erases the old one. The
-        name of a user who has left is always erased. Raises `RegistryError` if `check_names` refuses a name.
+        ``display_names`` and ``contacts`` contain new values for some users (see `changed_display_names`).
+        Those of a user who has left are always erased. Raises `RegistryError` if `check_names` refuses a name.
         """
         now_us = clock.now_us()
         users = [stamp(old, new, why[0], now_us) for old, new in changed]
         departed = {user.name: "" for user in users if has_left(user, self.retired)}
-        if refused := next(filter(display_names.get, departed), None):
-            raise RegistryError(f"{refused} has accounts only at retired banks, and cannot have a display name")
-        rows = await changed_display_names(state.store, {**display_names, **departed}, now_us)
-        await check_names(state, changed_merchants(changed), {row.user: row.text for row in rows if row.text})
-        notes = {row.user: "display name set" if row.text else "display name erased" for row in rows}
+        if refused := next((name for name in departed if display_names.get(name) or contacts.get(name)), None):
+            raise RegistryError(
+                f"{refused} has accounts only at retired banks, and cannot have a display name or a contact"
+            )
+        rows = await changed_display_names(state.store, {**display_names, **departed}, now_us, contacts)
+        stored = await state.store.registry.load_display_rows([row.user for row in rows])
+        pairs = [(stored.get(row.user, DisplayName(row.user, "", 0)), row) for row in rows]
+        renamed = {new.user: new.text for old, new in pairs if new.text not in ("", old.text)}
+        await check_names(state, changed_merchants(changed), renamed)
+        notes = {new.user: _describe_erasable(old, new) for old, new in pairs}
         # Logged first, so that no change is in force without a line in the audit log.
         for (old, _), user in zip(changed, users, strict=True):
             description = ", ".join(filter(None, [describe_change(old, user), notes.get(user.name)]))
@@ -169,6 +175,12 @@ class LiveRegistry:
             setting = describe_second_approver(is_required=change.second_approver)
             self.audit.record(caller, "change_second_approver", change=setting, actor=change.actor)
         await store_registry_change(state.store, state.chain, replace(change, at_us=clock.now_us()))
+
+
+def _describe_erasable(old: DisplayName, new: DisplayName) -> str:
+    """Describe a change for the audit log, which must not contain the values."""
+    values = ("display name", old.text, new.text), ("contact", old.contact, new.contact)
+    return ", ".join(f"{noun} {'set' if after else 'erased'}" for noun, before, after in values if after != before)
 
 
 def changed_merchants(changed: Sequence[tuple[User | None, User]]) -> dict[str, Merchant | None]:

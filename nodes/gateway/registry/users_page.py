@@ -33,7 +33,8 @@ async def plan_page(
     """Compare the ``known`` users and the ``entries`` in one range of names. Raises `RegistryError`."""
     plan, actor, pending = PagePlan(), parse_actor(request.actor), await reader.load_pending(entries)
     hashes = {name: each.password_hash for name, each in (await reader.load_passwords(entries)).items()}
-    named = await reader.load_display_rows([name for name in entries if entries[name].display_name])
+    rows = await reader.load_display_rows([name for name in entries if entries[name].display_name])
+    named = {name for name, row in rows.items() if row.set_at_us}
     for name in sorted({*known, *entries}):
         old, entry = known.get(name), entries.get(name)
         new = added = user_plan.plan_additions(old, entry, actor) if entry else known[name]

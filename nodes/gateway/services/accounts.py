@@ -47,9 +47,9 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
         return pb.ChangeAccountResponse(payment=decided, replayed=answer.replayed)
 
     async def _erase_name_after(self, closure: Transaction) -> None:
-        """Erase the owner's display name, unless another of the owner's accounts may still be open."""
+        """Erase the owner's display name and contact, unless another of their accounts may still be open."""
         user = closure.payer
-        if not await self._engine.query(lambda state: state.store.registry.load_display_names([user])):
+        if not await self._engine.query(lambda state: state.store.registry.load_display_rows([user])):
             return
         page = await self._examine_accounts(pb.ListAccountsRequest(user=user))
         remaining = {f"{user}@{bank}" for bank in page.unavailable_banks}

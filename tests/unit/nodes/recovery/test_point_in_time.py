@@ -222,7 +222,7 @@ def test_nobody_is_locked_for_pairing_a_till_or_accepting_an_invitation(site):
     with site.running() as nodes:
         alice, stall = load_user(nodes, "alice"), load_user(nodes, "bob")
     assert (stall.is_enabled, stall.api_keys, stall.credential_digest) == (True, (), bob.credential_digest)
-    assert describe_status(user_to_proto(alice, (), 0, "")) == LINK_EXPIRED, "`user import --renew` invites her"
+    assert describe_status(user_to_proto(alice, (), 0, None)) == LINK_EXPIRED, "`user import --renew` invites her"
 
 
 def test_a_repeated_step_back_has_the_same_plan_although_it_voids_an_open_invitation(site):

@@ -266,18 +266,19 @@ def test_a_restore_applies_no_record_that_was_written_without_the_clusters_key(f
 @pytest.mark.parametrize(
     ("command", "disk"), [("restore", "intact"), ("restore", "lost"), ("recover", "an old copy")]
 )
-def test_display_names_survive_and_erased_ones_stay_erased(folder, monkeypatch, command, disk):
+@pytest.mark.parametrize("field", ["display_name", "contact"])
+def test_names_and_contacts_survive_and_erased_ones_stay_erased(folder, monkeypatch, command, disk, field):
     async def change(**changes):
         async with running(folder) as gateway:
             for name, fields in changes.items():
                 await gateway.change(name, **fields)
-            return {name: user.display_name for name, user in (await gateway.users()).items() if user.display_name}
+            return {name: text for name, user in (await gateway.users()).items() if (text := getattr(user, field))}
 
     monkeypatch.setattr("nodes.gateway.codecs.admin.validate_password_hash", lambda _: None)
-    old = {"display_name": "Old Quillfeather"}
-    asyncio.run(change(alice={"display_name": "Alice Kept"}, bob=old, carol=old, dave=old))
+    old = {field: "Old Quillfeather"}
+    asyncio.run(change(alice={field: "Alice Kept"}, bob=old, carol=old, dave=old))
     backup = save(folder)[0]
-    asyncio.run(change(bob={"display_name": ""}, carol={"display_name": ""}, dave={"display_name": "Dave New"}))
+    asyncio.run(change(bob={field: ""}, carol={field: ""}, dave={field: "Dave New"}))
     bring_back(folder, backup, command, disk)
     assert b"Quillfeather" not in folder.database("gateway").read_bytes()
     renamed = {"dave": "Dave New"} if command == "recover" else {}

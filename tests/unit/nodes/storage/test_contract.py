@@ -1189,10 +1189,10 @@ async def test_display_names_and_their_erasures_reach_a_lagging_log_and_a_copy(g
     assert await gateway.store.registry.read_merchants() == [shop]
     await change_registry(gateway.store, [user("shop")])
     assert await gateway.store.registry.read_merchants() == []
-    rows = [DisplayName("alice", "Alice O'Weiß", 5), DisplayName("bob", "Bob Berg", 5)]
+    rows = [DisplayName("alice", "Alice O'Weiß", 5, "48213", 7), DisplayName("bob", "Bob Berg", 5, "b@x.org", 7)]
     await gateway.store.commit(with_serial(GatewayChanges(registry=RegistryWrites(display_names=rows)), 1, 1))
     await erase_display_names(gateway.store, ["bob", "carol"], now_us=1)
-    rows[1] = DisplayName("bob", "", 6)
+    rows[1] = DisplayName("bob", "", 6, "", 8)
     [[change]] = await gateway.store.tables.read_recent(0, await gateway.store.tables.position())
     assert set(change.rows) == set(rows)
     await gateway.stop()

@@ -67,8 +67,9 @@ async def test_a_new_user_cannot_take_a_name_from_any_page_of_a_banks_accounts(s
 
 
 @pytest.mark.slow
-async def test_a_display_name_is_erased_only_when_the_last_account_is_known_to_be_closed(services):
-    await services.gateway.change("alice", display_name="Alice Berg")
+@pytest.mark.parametrize("field", ["display_name", "contact"])
+async def test_a_name_or_contact_is_erased_only_when_the_last_account_is_known_to_be_closed(services, field):
+    await services.gateway.change("alice", **{field: "Alice Berg"})
     banks = services.gateway.engine.banks.connections
     banks["HDFC"].balances = [{"account": "alice@HDFC", "status": "ACCOUNT_STATUS_ACTIVE"}]
     for kind, other_status, error, name in [
@@ -81,7 +82,7 @@ async def test_a_display_name_is_erased_only_when_the_last_account_is_known_to_b
         banks["ICICI"].balances = [{"account": "alice@ICICI", "status": f"ACCOUNT_STATUS_{other_status}"}]
         banks["ICICI"].error = error
         await services.order(OPERATOR, "ChangeAccount", kind=kind, account="alice@HDFC", currency="INR", **WHY)
-        assert (await services.gateway.users())["alice"].display_name == name
+        assert getattr((await services.gateway.users())["alice"], field) == name
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from interbank.v1.admin_pb2 import SecureUserRequest
+from interbank.v1.admin_pb2 import ListUsersRequest, SecureUserRequest
 from nodes.core.display_names import DisplayName, parse_display_name
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument
 from nodes.storage.gateway_changes import GatewayChanges
@@ -86,3 +86,68 @@ async def test_erased_names_are_in_no_file_of_the_open_database_and_reach_no_lag
     assert (b"Bob Stays" in content, b"Quill" in content) == (True, False)
     [[change]] = await store.tables.read_recent(0, await store.tables.position())
     assert sorted(row.text for row in change.rows) == [""] * 500 + ["Bob Stays"] * 1500
+
+
+CONTACT = "quill@campus.example"
+
+
+async def contacts_in(gateway):
+    return {name: user.contact for name, user in (await gateway.users()).items() if user.contact}
+
+
+@pytest.mark.parametrize(
+    ("fields", "left"),
+    [
+        ({"display_name": "Anna Berg"}, ("Anna Berg", CONTACT)),
+        ({"contact": " 48213 "}, (NAME, "48213")),
+        ({"contact": ""}, (NAME, "")),
+        ({"display_name": ""}, ("", "")),
+        ({"display_name": "", "contact": CONTACT}, ("", CONTACT)),
+    ],
+)
+async def test_a_contact_changes_independently_of_the_name_but_is_erased_with_it(enrolling, fields, left):
+    await enrolling.administered.add("anna", display_name=NAME, contact=CONTACT)
+    await enrolling.administered.change("anna", **fields)
+    anna = (await enrolling.administered.users())["anna"]
+    assert (anna.display_name, anna.contact, anna.is_contact_erased) == (*left, not left[1])
+
+
+@pytest.mark.parametrize("contact", ["quill\u202e@x", "quill\0", "quill" * 41])
+async def test_a_deceptive_contact_is_refused_without_being_quoted(enrolling, contact):
+    with pytest.raises(InvalidArgument) as raised:
+        await enrolling.administered.change("alice", contact=contact)
+    assert "quill" not in str(raised.value)
+
+
+async def test_a_bank_that_renames_its_customer_keeps_the_contact_and_does_not_see_it(enrolling):
+    await enrolling.enrol("HDFC", carol="c")
+    await enrolling.administered.change("carol", contact=CONTACT)
+    carol = {"name": "carol", "subject": "c", "display_name": NAME}
+    assert "quill" not in str(await enrolling.as_bank("HDFC", "EnrolCustomers", customers=[carol], reason="why"))
+    assert await contacts_in(enrolling.administered) == {"carol": CONTACT}
+
+
+@pytest.mark.parametrize("search", [CONTACT, "QUILL@", "anna campus.ex", "8213"])
+async def test_any_part_of_a_contact_tells_namesakes_apart(enrolling, search):
+    gateway = enrolling.administered
+    await gateway.add("m1", display_name="Anna Schmidt", contact="as@other.example")
+    await gateway.add("m2", display_name="Anna Schmidt", contact=f"{CONTACT}, 48213")
+    assert [user.name for user in (await gateway.call("ListUsers", ListUsersRequest(search=search))).users] == [
+        "m2"
+    ]
+
+
+async def test_one_call_returns_exactly_the_named_users_who_exist(enrolling):
+    gateway = enrolling.administered
+    for name in "m1", "m2":
+        await gateway.add(name, contact=CONTACT)
+    listed = await gateway.call("ListUsers", ListUsersRequest(names=["m2", "nobody", "alice", "m2"]))
+    assert [(user.name, user.contact) for user in listed.users] == [("alice", ""), ("m2", CONTACT)]
+
+
+async def test_an_erased_contact_of_a_user_without_a_name_is_in_no_file_of_the_open_database(store, tmp_path):
+    rows = [DisplayName("anna", "", 0, CONTACT, 1), DisplayName("bob", "", 0, "stays@campus.example", 1)]
+    await store.commit(with_serial(GatewayChanges(registry=RegistryWrites(display_names=rows)), 1, 1))
+    await erase_display_names(store, ["anna"], 2)
+    content = b"".join(path.read_bytes() for path in tmp_path.glob("gateway.db*"))
+    assert (b"stays@" in content, b"quill@" in content) == (True, False)

@@ -315,6 +315,7 @@ MISMATCHED = {
 """Values with which a request no longer identifies anything, so that it cannot be proposed."""
 _USER_VARIANTS = {
     "display_name": "Anna Berg",
+    "contact": "anna@campus.example",
     "role": Role.AUDITOR,
     "accounts.bank": "HDFC",
     "accounts.opening_minor": 7,
@@ -472,6 +473,16 @@ async def test_a_display_name_needs_approval_is_not_logged_and_survives_a_lock(d
     assert "Quillfeather" not in str(desk.gateway.audit.mock_calls)
     await desk.gateway.change("bob", is_disabled=True)
     assert await name_of_bob() == "Bob Quillfeather"
+
+
+async def test_the_approver_of_a_contact_sees_the_old_and_the_new_one_and_the_audit_log_neither(desk):
+    await desk.gateway.change("bob", contact="quill@old.example")
+    proposal = await desk.propose("ChangeUser", name="bob", contact="quill@new.example", **AS_DAVE)
+    assert any("@old" in detail.text and "@new" in detail.text for detail in proposal.details)
+    assert (await desk.gateway.users())["bob"].contact == "quill@old.example"
+    await desk.accept(proposal)
+    assert (await desk.gateway.users())["bob"].contact == "quill@new.example"
+    assert "quill" not in str(desk.gateway.audit.mock_calls)
 
 
 async def test_a_merchant_name_is_checked_when_it_is_proposed_and_again_when_it_is_accepted(desk):

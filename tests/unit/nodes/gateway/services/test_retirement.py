@@ -120,11 +120,12 @@ async def test_neither_its_stream_nor_an_old_file_nor_a_failover_brings_a_bank_b
         await enrolling.enrol("HDFC", ravi="2")
 
 
-async def test_retiring_a_bank_erases_the_display_names_of_users_who_have_no_other_bank(gateway):
-    await gateway.change("alice", display_name="Alice Leaves")
-    await gateway.change("dave", display_name="Dave Stays")
+@pytest.mark.parametrize("field", ["display_name", "contact"])
+async def test_retiring_a_bank_erases_the_names_and_contacts_of_users_who_have_no_other_bank(gateway, field):
+    await gateway.change("alice", **{field: "Alice Leaves"})
+    await gateway.change("dave", **{field: "Dave Stays"})
     assert await retire(gateway, "ICICI") == []
-    assert [user.display_name for user in (await gateway.users()).values()] == ["", "", "Dave Stays", ""]
+    assert [getattr(user, field) for user in (await gateway.users()).values()] == ["", "", "Dave Stays", ""]
 
 
 @pytest.mark.slow
