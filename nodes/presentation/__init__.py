@@ -3,5 +3,6 @@
 - `explain` turns the records of a payment into a timeline and a conclusion.
 - `status` derives the leaders and the warnings from the status of all processes.
 - `settlement` describes positions and windows, and `mandates` names the periods of mandates.
+- `users` says whether a user can log in.
 - `html` sets up Jinja, with the colours and charts in ``static`` and ``templates``.
 """

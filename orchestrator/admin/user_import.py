@@ -14,6 +14,9 @@ idempotency key in place of the link. A repeated import therefore knows what to 
 A member who differs from their row in the links file, or from the existing user, is an error. The import cannot
 tell a correction from another person, and does not know whether the link was already sent to the old address.
 
+An existing member receives the email address or member number that they lack, unless it was erased or they have
+left.
+
 Expired links are renewed only on request, because a row may describe a namesake of the existing user. A renewal
 is logged in the same way as an addition.
 """
@@ -35,18 +38,23 @@ from interbank.sanitize import escape_formula, quote
 from interbank.spreadsheets import Header, fold_column_name
 from interbank.v1 import admin_pb2
 from interbank.v1.access_pb2 import ROLE_CUSTOMER
+from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
-from nodes.core.display_names import parse_display_name
+from nodes.core.display_names import parse_contact, parse_display_name
+from nodes.presentation.users import INVITED, LINK_EXPIRED, describe_status
 from orchestrator.admin.client import AdminClient, query_banks
 from orchestrator.admin.csv_files import IGNORE_ADVICE, read_csv, refuse_split_amount
-from orchestrator.admin.users import INVITED, LINK_EXPIRED, confirm, describe_link, describe_status, list_users
+from orchestrator.admin.users import confirm, describe_link, list_users
 from orchestrator.config.topology import ClusterConfig
 
 _PENDING = "pending:"
 _LINK_COLUMNS = ["name", "link", "expires_at"]
 _MEMBER_COLUMNS = "name", "bank", "opening_balance"
 """The columns that are not copied to the links file."""
+_CONTACT_COLUMNS = "email", "member_number"
+"""The columns whose cells form the member's contact, joined by `_CONTACT_SEPARATOR`."""
+_CONTACT_SEPARATOR = ", "
 _SAVES_MAX = 20
 """How often the links file is rewritten during an import."""
 
@@ -58,6 +66,7 @@ class _Member:
     opening_minor: int
     other_cells: Mapping[str, str]
     display_name: str
+    contact: str
 
 
 @dataclass
@@ -72,6 +81,8 @@ class ImportReport:
     renewed: list[str] = field(default_factory=list)
     expired: list[str] = field(default_factory=list)
     """The users who have no credential, and whose expired links were not renewed."""
+    updated: list[str] = field(default_factory=list)
+    """The existing users who received a contact. Each is also in one of the lists above."""
     refused: list[str] = field(default_factory=list)
 
 
@@ -97,11 +108,13 @@ class UserImport:
         self._expired = {name for name, user in self._users.items() if describe_status(user) == LINK_EXPIRED}
         has_ledger, _ = query_banks(config, lambda bank: bank.status().bank.HasField("own_ledger"))
         self._own_ledgers = {name for name, bank in config.banks.items() if bank.ledger or has_ledger.get(name)}
-        self._account_owners = {
-            balance.account.partition("@")[0]
+        balances = [
+            balance
             for bank in has_ledger.keys() - self._own_ledgers
             for balance in gateway.list_accounts(bank=bank).accounts
-        }
+        ]
+        self._account_owners = {balance.account.partition("@")[0] for balance in balances}
+        self._closed = {balance.account for balance in balances if balance.status == ACCOUNT_STATUS_CLOSED}
         self._members: dict[str, _Member] = {}
         self._separator, rows = read_csv(source, encoding)
         if errors := [f"{source}, line {line}: {error}" for line, error in self._parse(rows, ignored_columns)]:
@@ -112,7 +125,8 @@ class UserImport:
         line, titles = rows[0] if rows else (1, [])
         try:
             advice = f"{IGNORE_ADVICE}, which only copies the column to the links file"
-            header = Header(titles, ("name", "bank"), ("opening_balance", "display_name"), ignored, advice)
+            optional = "opening_balance", "display_name", *_CONTACT_COLUMNS
+            header = Header(titles, ("name", "bank"), optional, ignored, advice)
             for title in header.ignored:
                 if fold_column_name(title) in map(fold_column_name, _LINK_COLUMNS):
                     raise ValueError(f"the links file has its own column {quote(title)}: rename it or remove it")
@@ -136,6 +150,7 @@ class UserImport:
                     opening_minor,
                     others,
                     _parse_name_cell(values.get("display_name", "")),
+                    _parse_contact_cells(values),
                 )
                 self._check(name, self._members[name])
             except ValueError as error:
@@ -203,6 +218,12 @@ class UserImport:
                 f" {advice} run `cluster user set {name} --display-name NAME`, and `cluster user invite {name}`"
                 " if you need a new link"
             )
+        stored, given = _split_contact(user.contact), _split_contact(member.contact)
+        if not (stored <= given or given <= stored):
+            raise ValueError(
+                f"{name} already exists with the contact {user.contact!r}, not {member.contact!r}: {advice} run"
+                f" `cluster user set {name} --contact TEXT`, and `cluster user invite {name}` for a new link"
+            )
 
     def _has_link(self, name: str) -> bool:
         return name in self._rows and not self._rows[name]["link"].startswith(_PENDING)
@@ -229,16 +250,30 @@ class UserImport:
                     (escape_formula(title), cell) for title, cell in member.other_cells.items()
                 )
                 pending.append(name)
-        if not pending:
-            return report
         for done, name in enumerate(pending):
             if done % max(100, len(pending) // _SAVES_MAX) == 0:
                 self._save()
                 progress(done, len(pending))
             if self._invite(name, actor, reason, report):
                 (report.renewed if renew and name in self._users else report.added).append(name)
-        self._save()
+        if pending:
+            self._save()
+        # This comes last, because a pending request returns no link once its user has been changed.
+        lacking = [name for name in self._members if self._lacks_contact(name)]
+        for done, name in enumerate(lacking):
+            progress(done, len(lacking))
+            contact = self._members[name].contact
+            request = admin_pb2.ChangeUserRequest(name=name, contact=contact, actor=actor, reason=reason)
+            confirm(partial(self._gateway.change_user, request))
+            report.updated.append(name)
         return report
+
+    def _lacks_contact(self, name: str) -> bool:
+        """Return whether a user existed before this run, and should receive the contact in the file."""
+        user, member = self._users.get(name), self._members[name]
+        if not user or user.is_contact_erased or user.is_disabled or f"{name}@{member.bank}" in self._closed:
+            return False
+        return _split_contact(user.contact) < _split_contact(member.contact)
 
     def _invite(self, name: str, actor: str, reason: str, report: ImportReport) -> bool:
         """Put a link into a pending row and return True, or remove the row and report why."""
@@ -268,7 +303,7 @@ class UserImport:
         request = admin_pb2.AddUserRequest(
             name=name, role=ROLE_CUSTOMER, invite=True, actor=actor, reason=reason, idempotency_key=key
         )
-        request.display_name = member.display_name
+        request.display_name, request.contact = member.display_name, member.contact
         request.accounts.add(bank=member.bank, opening_minor=member.opening_minor)
         try:
             return self._gateway.add_user(request)
@@ -302,6 +337,18 @@ def _parse_name_cell(cell: str) -> str:
         return cell and parse_display_name(" ".join(cell.split()))
     except ValueError as error:
         raise ValueError(f"the display name {error}") from None
+
+
+def _parse_contact_cells(values: Mapping[str, str]) -> str:
+    cells = (values.get(column, "").strip() for column in _CONTACT_COLUMNS)
+    try:
+        return parse_contact(_CONTACT_SEPARATOR.join(filter(None, cells)))
+    except ValueError as error:
+        raise ValueError(f"the email address and the member number {error}") from None
+
+
+def _split_contact(contact: str) -> set[str]:
+    return set(contact.casefold().split(_CONTACT_SEPARATOR)) - {""}
 
 
 def _read_links(path: Path) -> dict[str, dict[str, str]]:

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import partial
 from typing import TypeVar
 from uuid import uuid4
@@ -19,8 +19,6 @@ from nodes.control.client import is_responding
 from orchestrator.admin.client import connect_gateway
 from orchestrator.config.topology import ClusterConfig
 
-INVITED = "invited"
-LINK_EXPIRED = "link expired"
 _RETRY_FOR_S = 15.0
 """Longer than a takeover or a restart of the gateway."""
 
@@ -62,17 +60,6 @@ def list_users(config: ClusterConfig, prefix: str = "") -> Iterator[admin_pb2.Us
         while page.next_page_token:
             page = gateway.list_users(prefix=prefix, page_token=page.next_page_token)
             yield from page.users
-
-
-def describe_status(listed: admin_pb2.User) -> str:
-    """Return the status that `cluster user ls` shows."""
-    if listed.is_disabled:
-        return "disabled"
-    if not listed.needs_password:
-        return "enabled"
-    if not listed.HasField("link_expires_at"):
-        return "no password"
-    return INVITED if listed.link_expires_at.ToDatetime(UTC) > datetime.now(UTC) else LINK_EXPIRED
 
 
 def send_change(config: ClusterConfig, request: Request) -> tuple[list[str], dict[str, str]]:

@@ -25,9 +25,7 @@ def test_personal_data_is_only_where_the_reference_says_and_a_display_name_can_b
     members.write_text("name,bank,display_name,email\nm48213,HDFC,Anna Quillfeather,anna@campus.example\n")
     with RunningCluster(folder, is_web=True, has_sbi=False) as cluster:
         cluster.run("up")
-        cluster.run(
-            "user", "import", str(members), "--links", str(tmp_path / "links.csv"), "--ignore-column=email"
-        )
+        cluster.run("user", "import", str(members), "--links", str(tmp_path / "links.csv"))
         accounts = "--account", "HDFC", "--account", "ICICI"
         cluster.run("user", "add", "m2", "--invite", "--display-name", "Ben Quillfeather", *accounts)
         operator = Visitor(cluster.console_url)
@@ -36,18 +34,19 @@ def test_personal_data_is_only_where_the_reference_says_and_a_display_name_can_b
         assert form.submit(reason="passport seen", operator_password="dave123").status == 200
         with cluster.client("alice") as alice:
             alice.pay("alice@ICICI", "m48213@HDFC", "1", "INR", memo="for the dentist")
+        assert operator.get("/users", q="anna@campus").texts("tbody th") == ["m48213"]
         cluster.run("account", "close", "m2@HDFC", "--reason", "moved")
         assert read_names() == {"Anna Quillfeather", "Ben Quillfeather", "Bob Stayswell"}
         cluster.run("backup")
         [earlier] = (path.parent for path in folder.glob("backups/*/backup.json"))
-        for name in ("Anna Q", "Quillfeather", "Stayswell"):
+        for name in ("Anna Q", "Quillfeather", "Stayswell", "anna@campus"):
             assert places_of(name) == {"gateway", "commit-log", "backups"}
 
         cluster.run("user", "disable", "m48213")
         assert "Anna Quillfeather" in read_names()
         cluster.run("user", "set", "m48213", "--no-display-name")
         cluster.run("account", "close", "m2@ICICI", "--reason", "has left")
-        assert places_of("Quillfeather") == {"commit-log", "backups"}
+        assert places_of("Quillfeather") == places_of("anna@campus") == {"commit-log", "backups"}
         cluster.run("backup")
         cluster.run("down")
         shutil.rmtree(earlier)

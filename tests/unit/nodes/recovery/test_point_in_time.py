@@ -15,6 +15,7 @@ from nodes.common.errors import CommandError
 from nodes.core import mandates
 from nodes.core.activation import Activation
 from nodes.core.api_keys import ApiKey, KeyStatus
+from nodes.core.display_names import DisplayName
 from nodes.core.enrolment import enrol, relink
 from nodes.core.models import Kind, Reason
 from nodes.core.payment_requests import cancellation_of
@@ -41,11 +42,11 @@ from nodes.core.user_plan import plan_overwrite
 from nodes.core.validation import format_payment_id
 from nodes.core.webhooks import Endpoint
 from nodes.gateway.codecs.admin import user_to_proto
+from nodes.presentation.users import LINK_EXPIRED, describe_status
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import save_endpoints
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
-from orchestrator.admin.users import LINK_EXPIRED, describe_status
 from orchestrator.backup.retention import delete_old_backups
 from orchestrator.cli.backup import backup
 from orchestrator.cli.recover import recover, restore
@@ -203,6 +204,22 @@ def test_neither_subject_of_a_relinked_customer_logs_in_until_the_bank_decides(s
         ravi = load_user(nodes, "ravi")
     assert not ravi.is_enabled
     assert enrol("ravi", new, relink(ravi, "thief", new)).is_enabled
+
+
+def test_going_back_erases_a_later_contact_but_not_the_earlier_name(site):
+    def store(nodes, *rows):
+        changes = GatewayChanges(registry=RegistryWrites(display_names=rows))
+        run_without_loop(nodes.gateway.store.commit(changes))
+
+    alice, bob = DisplayName("alice", "Alice Berg", 1), DisplayName("bob", "Bob Berg", 1, "bob@x.org", 1)
+    with site.running() as nodes:
+        store(nodes, alice, bob)
+    with later(site) as nodes:
+        store(nodes, replace(alice, contact="thief@x.org", contact_set_at_us=MOMENT_US + 1))
+        store_user(nodes, load_user(nodes, "alice"))
+    assert site.recover(to_us=MOMENT_US).step_back.repairs == {Repair.CONTACT: ["alice"]}
+    with site.running() as nodes:
+        assert run_without_loop(nodes.gateway.store.registry.read_display_rows(0, 9)) == [alice, bob]
 
 
 def test_nobody_is_locked_for_pairing_a_till_or_accepting_an_invitation(site):

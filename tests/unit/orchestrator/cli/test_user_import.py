@@ -34,6 +34,7 @@ class Operator:
     def __init__(self, gateway, folder):
         self.gateway, self.folder, self.links = gateway, folder, folder / "links.csv"
         self.after_add, self._loop = lambda: None, asyncio.get_running_loop()
+        self.ignored, self.closed = ["@note", "email", "phone", "address", "room"], []
 
     def call(self, method, request):
         try:
@@ -57,13 +58,14 @@ class Operator:
         return self.call("ListUsers", admin_pb2.ListUsersRequest(**fields))
 
     def list_accounts(self, bank):
-        return account_pb2.ListAccountsResponse(accounts=[{"account": f"former@{bank}"}])
+        closed = [{"account": account, "status": "ACCOUNT_STATUS_CLOSED"} for account in self.closed]
+        return account_pb2.ListAccountsResponse(accounts=[{"account": f"former@{bank}"}, *closed])
 
     async def run(self, text=MEMBERS, *options):
         (self.folder / "members.csv").write_bytes(text.encode())
         arguments = ["import", self.folder / "members.csv", "--links", self.links, "-o", "json", "--by", "priya"]
         arguments += ["-f", self.folder / "cluster.yaml", *options]
-        arguments += [f"--ignore-column={name}" for name in ("@note", "email", "phone", "address", "room")]
+        arguments += [f"--ignore-column={name}" for name in self.ignored]
         return await asyncio.to_thread(CliRunner().invoke, user, [*map(str, arguments)])
 
     async def invoke(self, line):
@@ -262,6 +264,58 @@ async def test_a_renamed_column_does_not_give_a_link_to_another_address(operator
     assert operator.links.read_bytes() == before
     [error] = str(result.exception).splitlines()[1:]
     assert all(part in error for part in ("line 3", "typo", "other"))
+
+
+async def contacts_in(operator):
+    return {row["name"]: row["contact"] for row in (await operator.invoke("ls"))["users"] if row["contact"]}
+
+
+async def test_an_email_address_and_a_member_number_are_stored_and_copied_for_the_mail_merge(operator):
+    operator.ignored = []
+    await operator.run("name,bank,Member number,Email\nm1,HDFC,17,a@x.org\nm2,HDFC,18,\nm3,HDFC,,\n")
+    assert await contacts_in(operator) == {"m1": "a@x.org, 17", "m2": "18"}
+    assert (operator.rows()["m1"]["Email"], operator.rows()["m1"]["Member number"]) == ("a@x.org", "17")
+
+
+@pytest.mark.parametrize("keeps_file", [True, False])
+async def test_a_repeated_import_adds_the_contacts_that_are_missing_and_keeps_the_links(operator, keeps_file):
+    await operator.run(NAMED)
+    before = await operator.gateway.users()
+    assert await contacts_in(operator) == {}
+    if not keeps_file:
+        operator.links.unlink()
+    operator.ignored = ["phone"]
+    for updated in ["frank", "grace"], []:
+        assert json.loads((await operator.run(NAMED)).stdout)["updated"] == updated
+    assert await contacts_in(operator) == {"frank": "f@x.org", "grace": "g@typo.org"}
+    assert (await operator.gateway.users())["frank"].link_expires_at == before["frank"].link_expires_at
+
+
+async def test_an_import_extends_a_contact_but_never_replaces_one(operator):
+    operator.ignored = []
+    for columns, cells, exit_code in [
+        ("email", "a@x.org", 0),
+        ("email,member_number", "a@x.org,17", 0),
+        ("member_number", "17", 0),
+        ("email,member_number", "thief@x.org,17", 1),
+    ]:
+        operator.links.unlink(missing_ok=True)
+        assert (await operator.run(f"name,bank,{columns}\nm1,HDFC,{cells}\n")).exit_code == exit_code
+    assert await contacts_in(operator) == {"m1": "a@x.org, 17"}
+
+
+@pytest.mark.parametrize("command", ["set frank --no-display-name", "disable frank", "set frank --no-contact", ""])
+async def test_an_import_gives_no_contact_to_a_member_who_was_erased_or_has_left(operator, command):
+    await operator.run(NAMED)
+    if "contact" in command:
+        await operator.invoke("set frank --contact 17")
+    if command:
+        await operator.invoke(command)
+    else:
+        operator.closed = ["frank@HDFC"]
+    operator.ignored = ["phone"]
+    await operator.run(NAMED)
+    assert await contacts_in(operator) == {"grace": "g@typo.org"}
 
 
 async def test_an_interrupted_import_can_be_completed_with_another_reason(operator):
