@@ -2299,7 +2299,7 @@ def test_a_user_gets_everything_in_the_form_and_the_receipt_has_the_equivalent_c
     assert ([account.opening_minor for account in gina.accounts], gina.display_name) == ([0, 200], "Gina")
     submit("gina", "limits", {"per_day": "9"})
     assert submit("gina", "limits", {"per_payment": "5"}) == "set gina --per-payment 5.00 --per-day none"
-    assert submit("gina", "display-name", {}, display_name="") == "set gina --no-display-name"
+    assert submit("gina", "display-name", {}, display_name="") == "set gina --no-display-name --no-contact"
     gina = find_user(cluster, "gina")
     assert ([minor for _, minor in gina.limits.ListFields()], gina.display_name) == ([500], "")
     submit("_new", "add", {"name": "gin", "role": "auditor"})

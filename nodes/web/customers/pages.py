@@ -25,6 +25,7 @@ from nodes.core.short_references import short_reference
 from nodes.presentation.explain import describe_request_state
 from nodes.presentation.html import template_environment
 from nodes.presentation.mandates import PERIODS
+from nodes.presentation.users import describe_status
 from nodes.web.customers import formats, i18n
 from nodes.web.customers.amounts import amount_field
 from nodes.web.customers.i18n import negotiate
@@ -112,7 +113,7 @@ def load_templates(*packages: str) -> jinja2.Environment:
     templates.filters.update(versioned=lambda path: f"{path}?{queries[path]}")
     templates.tests["till"] = lambda key: key.scopes in (("till",), ("pairing",))
     templates.tests["term"] = formats.TERMS.__contains__
-    templates.filters.update(short_reference=short_reference)
+    templates.filters.update(short_reference=short_reference, user_status=describe_status)
     templates.filters.update(explain=explain, amount_field=amount_field)
     templates.globals["periods"] = PERIODS
     templates.globals["kind_sets"] = {name: kinds.names_of(members) for name, members in _KIND_SETS.items()}

@@ -31,6 +31,7 @@ from nodes.http_server.statements import RowPages, download_csv
 from nodes.web.customers.pages import page, receipt
 from nodes.web.customers.sessions import CurrentSession, requires_role_for
 from nodes.web.customers.state import CurrentConsole
+from nodes.web.staff.people import load_owners
 
 _PAGE_SIZE = 50
 _COLUMNS = "account", "bank", "status", "posted", "held", "reserved", "available", "currency"
@@ -76,6 +77,7 @@ async def list_accounts(
         "accounts.html.j2",
         search=search,
         balances=[*map(Balance.from_proto, listed.accounts)],
+        owners=await load_owners(console, session, [balance.account for balance in listed.accounts]),
         unavailable_banks=listed.unavailable_banks,
         next_query=listed.next_page_token and urlencode(search.model_dump() | {"after": listed.next_page_token}),
     )

@@ -33,6 +33,7 @@ from nodes.web.customers.pages import live, page, redirect, render
 from nodes.web.customers.payment import KINDS, NAMES, OUTCOMES, REASONS
 from nodes.web.customers.sessions import CurrentSession, Session
 from nodes.web.customers.state import Console, CurrentConsole
+from nodes.web.staff.people import load_parties
 
 _PAGE_SIZE = 25
 _EXPORT_PAGE_SIZE = 500
@@ -85,7 +86,7 @@ async def list_payments(
     if is_payment_id(search.q.lower()):
         return redirect(f"/payments/{search.q.lower()}")
     try:
-        return page(request, "payments.html.j2", error="", **await _search(console, session, search))
+        return page(request, "payments.html.j2", error="", **await _search_with_names(console, session, search))
     except (Unavailable, OutcomeUnknown) as error:
         return page(request, "payments.html.j2", 503, error=error.message, search=search, **NAMES)
 
@@ -97,7 +98,7 @@ async def watch_payments(
     """Stream updates to the first page of search results."""
 
     async def fragment() -> str:
-        return render(request, "payments_table.html.j2", **await _search(console, session, search))
+        return render(request, "payments_table.html.j2", **await _search_with_names(console, session, search))
 
     return await live(request, fragment)
 
@@ -167,6 +168,11 @@ def _filters(console: Console, search: Search) -> dict[str, Any]:
         "end_to_end_id": search.end_to_end_id,
         "before": search.before,
     }
+
+
+async def _search_with_names(console: Console, session: Session, search: Search) -> dict[str, Any]:
+    found = await _search(console, session, search)
+    return found | {"owners": await load_parties(console, session, found["rows"])}
 
 
 async def _search(

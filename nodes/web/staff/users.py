@@ -27,6 +27,7 @@ from nodes.web.customers.demo_users import has_supplied_password
 from nodes.web.customers.pages import load_page, page, receipt
 from nodes.web.customers.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.customers.state import Console, CurrentConsole
+from nodes.web.staff.people import load_money
 
 _PAGE_SIZE = 50
 
@@ -39,8 +40,9 @@ router = APIRouter(prefix="/users")
 async def list_users(
     request: Request, console: CurrentConsole, session: CurrentSession, q: str = "", after: str = ""
 ) -> Response:
-    """Show a page of the users whose names contain the words of ``q``. ``after`` is a page token."""
-    text, _ = split_account(q) or (q, "")
+    """Show a page of the users whose names or contacts contain the words of ``q``. ``after`` is a page token."""
+    user, bank = split_account(q) or ("", "")
+    text = user if bank in console.config.banks else q  # Otherwise it may be part of an email address.
     query = pb.ListUsersRequest(search=text, page_size=_PAGE_SIZE, page_token=after)
     try:
         listed = await session.call(console, lambda gateway: gateway.admin.ListUsers, query)
@@ -178,6 +180,8 @@ async def show_user(
     shown: dict[str, Any] = {"user": user, "change": change, "keys": [*map(ApiKey.from_proto, listed.api_keys)]}
     mandates = pb.ListUserMandatesRequest(user=name, page_size=_PAGE_SIZE, page_token=change.after)
     shown["listed"] = await session.call(console, lambda gateway: gateway.admin.ListUserMandates, mandates)
+    if not change.verb:
+        shown |= await load_money(console, session, user)
     try:
         preview = _preview(console, change)
     except InvalidArgument as error:
@@ -194,6 +198,7 @@ class _Order(_Change):
     keep_mandates: bool = False
     display_name: str = ""
     """Only the confirmation form asks for the name, because a proxy may log the query of the first request."""
+    contact: str = ""
 
 
 @router.post("/{name}", dependencies=[requires_role_for("AdminService/ChangeUser")])
@@ -257,10 +262,10 @@ async def _translate(console: Console, name: str, order: _Order) -> tuple[dict[s
             fields[f"remove_{limit}_limit"] = minor_or_none is None
             text = "none" if minor_or_none is None else format_amount(minor_or_none, currency)
             options += [f"--{limit.replace('_', '-')}", text]
-    display_name = order.display_name
-    if order.verb == "display-name" or (order.verb == "add" and display_name):
-        fields["display_name"] = display_name
-        options += ["--display-name", display_name] if display_name else ["--no-display-name"]
+    for option, text in ("display-name", order.display_name), ("contact", order.contact):
+        if order.verb == "display-name" or (order.verb == "add" and text):
+            fields[option.replace("-", "_")] = text
+            options += [f"--{option}", text] if text else [f"--no-{option}"]
     if merchant := order.merchant():
         fields["merchant"] = {"name": merchant.name, "origins": merchant.origins}
         options += ["--merchant", merchant.name, *(f"--origin={origin}" for origin in merchant.origins)]

@@ -1,0 +1,54 @@
+"""Looks up who is behind the accounts on a page, and what the page of a user says about their money."""
+
+from collections.abc import Iterable
+from typing import Any
+
+from interbank import OutcomeUnknown, Unavailable
+from interbank.models import Balance
+from interbank.names import is_user_name
+from interbank.v1 import account_pb2, admin_pb2, operator_pb2
+from nodes.web.customers.payment import NAMES
+from nodes.web.customers.sessions import Session
+from nodes.web.customers.state import Console
+
+_LATEST_PAYMENTS = 5
+_NAMES_MAX = 500
+"""The limit of `ListUsersRequest.names`."""
+
+
+async def load_owners(console: Console, session: Session, accounts: Iterable[str]) -> dict[str, admin_pb2.User]:
+    """Return the owner of each account that has one, by account. Raises `ClientError`."""
+    owners = {account: account.partition("@")[0] for account in accounts}
+    names, users = sorted(filter(is_user_name, set(owners.values()))), dict[str, admin_pb2.User]()
+    for start in range(0, len(names), _NAMES_MAX):
+        query = admin_pb2.ListUsersRequest(names=names[start : start + _NAMES_MAX])
+        listed = await session.call(console, lambda gateway: gateway.admin.ListUsers, query)
+        users |= {user.name: user for user in listed.users}
+    return {account: users[name] for account, name in owners.items() if name in users}
+
+
+async def load_parties(
+    console: Console, session: Session, rows: Iterable[operator_pb2.FoundPayment]
+) -> dict[str, admin_pb2.User]:
+    """Like `load_owners`, for the payers and payees of ``rows``."""
+    accounts = [account for row in rows for account in (row.payment.payer_account, row.payment.payee_account)]
+    return await load_owners(console, session, accounts)
+
+
+async def load_money(console: Console, session: Session, user: admin_pb2.User) -> dict[str, Any]:
+    """Return the context of users_money.html.j2. An account whose bank does not answer has no balance in it."""
+    if not user.accounts:
+        return {}
+    query = account_pb2.ListAccountsRequest(user=user.name)
+    try:
+        listed = await session.call(console, lambda gateway: gateway.accounts.ListAccounts, query)
+    except (Unavailable, OutcomeUnknown):  # A bank that hangs must not keep staff from securing the account.
+        listed = account_pb2.ListAccountsResponse()
+    search = operator_pb2.SearchPaymentsRequest(user=user.name, page_size=_LATEST_PAYMENTS)
+    found = await session.call(console, lambda gateway: gateway.operator.SearchPayments, search)
+    return {
+        "balances": {balance.account: Balance.from_proto(balance) for balance in listed.accounts},
+        "latest": found.payments,
+        "owners": await load_parties(console, session, found.payments),
+        **NAMES,
+    }
