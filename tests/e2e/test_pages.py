@@ -2092,7 +2092,7 @@ def test_an_operator_deposits_freezes_and_closes_and_the_owner_does_not_see_why(
     ):
         page = dave.get(f"/accounts/{account}", verb=verb, amount=amount).form(reason=f"why-{verb}").submit()
         assert (page.status, balance(cluster, account)) == (status, balance_minor)
-        assert dave.get("/accounts", q=newcomer, status=listed_as).texts("tbody th") == [account]
+        assert dave.get("/accounts", q=newcomer, status=listed_as).texts("tbody th a") == [account]
     assert not dave.get("/accounts", q=newcomer, status="active").select("tbody th")
     assert [dave.get(f"/accounts/{account}?verb=deposit&amount={text}").status for text in "0a"] == [400, 400]
     assert not visit("eve").get(f"/accounts/{account}?verb=freeze").select(POST_FORMS)
@@ -2306,8 +2306,8 @@ def test_a_user_gets_everything_in_the_form_and_the_receipt_has_the_equivalent_c
     with cluster.gateway.intercepting("admin.ListUsers", page_size=1):
         assert read_pages(visit("eve").get("/users?q=Gin"), "td:nth-of-type(3)") == ["auditor", "customer"]
     with cluster.gateway.intercepting("accounts.ListAccounts", page_size=1):
-        assert read_pages(visit("eve").get("/accounts?q=bob"), "tbody th") == ["bob@HDFC", "bob@ICICI"]
-        accounts = read_pages(visit("eve").get("/accounts?bank=HDFC"), "tbody th")
+        assert read_pages(visit("eve").get("/accounts?q=bob"), "tbody th a") == ["bob@HDFC", "bob@ICICI"]
+        accounts = read_pages(visit("eve").get("/accounts?bank=HDFC"), "tbody th a")
         assert {account.partition("@")[2] for account in accounts} == {"HDFC"}
 
 
@@ -2321,7 +2321,7 @@ def test_an_operator_who_disables_themselves_is_logged_out_at_once(cluster):
     ("module", "path", "cells"),
     [
         ("users", "/users", "tbody th"),
-        ("accounts", "/accounts", "tbody th"),
+        ("accounts", "/accounts", "tbody th a"),
         ("audit_log", "/audit-log?action=Login", ".records .facts"),
     ],
 )

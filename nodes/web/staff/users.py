@@ -247,8 +247,6 @@ async def change_user(
 async def _translate(console: Console, name: str, order: _Order) -> tuple[dict[str, Any], list[str]]:
     """Return the fields of the request, and the arguments of `cluster user` that do the same."""
     currency, fields, options = console.config.currency, dict[str, Any](), []
-    if order.verb == "invite":
-        fields["invite"] = True
     if order.verb in ("add", "role"):
         fields["role"] = f"ROLE_{order.role.upper()}"
         options += ["--role", order.role]
@@ -271,8 +269,8 @@ async def _translate(console: Console, name: str, order: _Order) -> tuple[dict[s
         options += ["--merchant", merchant.name, *(f"--origin={origin}" for origin in merchant.origins)]
     if order.verb == "enable":
         await _refuse_demo_password(console, name)
-    if order.verb in ("disable", "enable"):
-        fields["is_disabled"] = order.verb == "disable"
+    flags = {"invite": {"invite": True}, "disable": {"is_disabled": True}, "enable": {"is_disabled": False}}
+    fields |= flags.get(order.verb, {})
     for field, option, is_set in (
         ("remove_merchant", "--no-merchant", order.verb == "no-merchant"),
         ("end_sessions", "--end-sessions", order.verb == "end-sessions"),
