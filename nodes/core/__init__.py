@@ -31,6 +31,7 @@ The glossary in docs/reference/glossary.md defines the terms. The main modules a
     user_plan         what `cluster up` and `cluster apply` take from users.json
     merchants         validation of a merchant's display name and web origins
     figures           what counts as a sale, a top-up and a member
+    top_up            the reference with which a member tops up by bank transfer
     name_search       how the staff find a person, as they find a payment by its `short_references`
     listed_accounts   the banks at which a user name is valid
     enrolment         the customers that a bank adds itself

@@ -215,6 +215,12 @@ class Bank(Record, frozen=True):
     addresses: str = ""
     net_debit_cap_minor: int | None = None
     bic: str = ""
+    iban: str = ""
+    """The IBAN of the real account that holds the money of this bank's customers, and receives their top-ups."""
+    account_holder: str = ""
+    """The name in which the real account is held."""
+    top_up_text: str = ""
+    """The operator's own explanation of how to top up."""
 
 
 class RegistryChange(Record, frozen=True):
@@ -601,6 +607,7 @@ def retire_bank(settings: RegistryChange, bank: str) -> RegistryChange:
 def describe_banks(old: Mapping[str, Bank], new: Mapping[str, Bank]) -> dict[str, str]:
     """Return a human-readable description of the change to each bank that was admitted, removed or modified."""
     fields = {"address": "addresses", "net debit cap": "net_debit_cap_minor", "BIC": "bic"}
+    fields |= {"IBAN": "iban", "account holder": "account_holder", "top-up text": "top_up_text"}
     descriptions = dict.fromkeys(old.keys() - new.keys(), "removed") | dict.fromkeys(
         new.keys() - old.keys(), "admitted"
     )

@@ -1,0 +1,36 @@
+"""The reference with which a member marks a bank transfer as a top-up of her account.
+
+A reference is an ISO 11649 creditor reference: ``RF``, two check digits that reveal typing mistakes, and twelve
+digits of a hash of the account. Nothing is stored, so a reference survives every recovery. Members save it in
+standing orders, so the derivation must never change.
+
+Two accounts can have the same reference, by chance or because somebody has searched for a fitting user name.
+Credit a transfer only if its reference names exactly one account.
+"""
+
+import re
+from hashlib import sha256
+
+from stdnum import iso11649
+from stdnum.iso7064 import mod_97_10
+
+_DIGITS = 12
+_SEPARATORS = re.compile(r"[\s.\-\u2010-\u2015]+")
+_CANDIDATE = re.compile(f"RF[0-9]{{{2 + _DIGITS}}}")
+
+
+def reference_of(account: str) -> str:
+    """Return the reference of ``account``, which is a canonical ``user@BANK``: 16 characters without spaces."""
+    number = int.from_bytes(sha256(account.encode()).digest()) % 10**_DIGITS
+    digits = f"{number:0{_DIGITS}}"
+    return f"RF{mod_97_10.calc_check_digits(f'{digits}RF')}{digits}"
+
+
+def find_references(text: str) -> set[str]:
+    """Return the references in a transfer's text that have correct check digits, as `reference_of` writes them.
+
+    People retype a reference in lower case and in groups, and banks break lines anywhere. A reference has a fixed
+    length, so any words or digits may surround it.
+    """
+    candidates = _CANDIDATE.findall(_SEPARATORS.sub("", text).upper())
+    return {candidate for candidate in candidates if iso11649.is_valid(candidate)}
