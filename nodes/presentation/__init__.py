@@ -4,5 +4,6 @@
 - `status` derives the leaders and the warnings from the status of all processes.
 - `settlement` describes positions and windows, and `mandates` names the periods of mandates.
 - `users` says whether a user can log in.
+- `bank_statements` reads the camt.053 files that staff upload or pass to a command.
 - `html` sets up Jinja, with the colours and charts in ``static`` and ``templates``.
 """

@@ -1,0 +1,202 @@
+"""Reads the ISO 20022 camt.053 statements of a real bank account, for the staff's page and the `cluster` command.
+
+The gateway derives a transfer's identity from the fields that this module returns. The same transfer must
+therefore yield the same fields in every version of camt.053, and in every later release of this module.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import date
+from decimal import Decimal
+
+from lxml import etree
+
+from interbank.money import normalize_currency, parse_amount
+from interbank.sanitize import quote
+from interbank.v1.bank_statement_pb2 import BankStatement, BankStatementEntry
+
+FILE_BYTES_MAX = 20_000_000
+"""A statement of 2,000 entries has up to 6 MB."""
+
+_NODES_MAX = 1_000_000
+"""Each tag and each attribute needs memory, however few bytes it has."""
+_TEXT_MAX, _NAME_MAX = 1000, 140
+_FORMAT = re.compile(r"([a-z]{4}\.[0-9]{3})\.[0-9]{3}\.[0-9]{2}")
+_DECIMAL = re.compile(r"\+?([0-9]+\.?[0-9]*|\.[0-9]+)")
+_PART_AMOUNTS = "Amt", "AmtDtls/TxAmt/Amt", "AmtDtls/CntrValAmt/Amt", "AmtDtls/InstdAmt/Amt"
+"""The places in which banks state the amount of one transfer of an entry, in order of preference."""
+_ADVICE = "download the statement from the bank again, in the format camt.053"
+
+_Element = etree._Element
+
+
+def read_bank_statements(data: bytes) -> list[BankStatement]:
+    """Return one statement for each account in a camt.053 file, in the order of the file.
+
+    If the file has several statements of an account, such as one for each day, they are joined, and the entries in
+    which they overlap appear once. For an account without an IBAN, ``iban`` is the bank's own account number.
+
+    Raises `ValueError` with a message for the person who chose the file.
+    """
+    statements: dict[str, BankStatement] = {}
+    seen: dict[str, Counter[bytes]] = {}
+    for number, element in enumerate(_parse(data).iterfind("BkToCstmrStmt/Stmt"), 1):
+        place = f"statement {number}"
+        try:
+            iban = _text(element, "Acct/Id/IBAN", "Acct/Id/Othr/Id").replace(" ", "").upper()[:_NAME_MAX]
+            if not iban:
+                raise ValueError("the account (Acct) is missing")
+            statement = statements.setdefault(iban, BankStatement(iban=iban))
+            _read_closing_balance(element, statement)
+            earlier, counts = seen.setdefault(iban, Counter()), Counter[bytes]()
+            for position, entry in enumerate(element.iterfind("Ntry"), 1):
+                place = f"entry {position} of statement {number}"
+                for transfer in _read_transfers(entry):
+                    counts[key := transfer.SerializeToString()] += 1
+                    if counts[key] > earlier[key]:
+                        earlier[key] += 1
+                        statement.entries.append(transfer)
+        except ValueError as error:
+            raise ValueError(f"in {place}, {error}; {_ADVICE}") from None
+    if not statements:
+        raise ValueError(f"the file contains no statement; {_ADVICE}")
+    return list(statements.values())
+
+
+def _parse(data: bytes) -> _Element:
+    """Return the root of a camt.053 document, whose elements have lost their namespace."""
+    if len(data) > FILE_BYTES_MAX or data.count(b"<") + data.count(b"=") > _NODES_MAX:
+        raise ValueError("the file is too large; download a statement for fewer days")
+    # libxml2 itself limits the nesting depth, the length of a text and the expansion of entities.
+    parser = etree.XMLParser(resolve_entities=False, no_network=True, remove_comments=True, remove_pis=True)
+    try:
+        root = etree.fromstring(data.lstrip(), parser)
+    except etree.XMLSyntaxError as error:
+        raise ValueError(f"the file is not well-formed XML at line {error.lineno}; {_ADVICE}") from None
+    if root.getroottree().docinfo.doctype:
+        raise ValueError(f"the file has a DOCTYPE, which is not allowed; {_ADVICE}")
+    namespace = root.nsmap.get(root.prefix, "")
+    found = _FORMAT.search(namespace) if len(namespace) <= _NAME_MAX else None
+    if not found or found[1] != "camt.053":
+        raise ValueError(f"the file is {f'a {found[1]} document' if found else 'not a bank statement'}; {_ADVICE}")
+    for element in root.iter(f"{{{namespace}}}*"):
+        element.tag = etree.QName(element).localname
+    return root
+
+
+def _read_closing_balance(element: _Element, statement: BankStatement) -> None:
+    for balance in element.iterfind("Bal"):
+        if _text(balance, "Tp/CdOrPrtry/Cd") == "CLBD" and (day := _date(balance, "Dt")) >= statement.closing_date:
+            amount_minor, statement.closing_currency = _money(balance.find("Amt"))
+            statement.closing_balance_minor = amount_minor if _is_credit(balance) else -amount_minor
+            statement.closing_date = day
+
+
+def _read_transfers(entry: _Element) -> Iterator[BankStatementEntry]:
+    """Yield the transfers of an entry. Their amounts always add up to the amount that the bank booked."""
+    if not (status := _text(entry, "Sts/Cd", "Sts/Prtry", "Sts")):
+        raise ValueError("the status (Sts) is missing")
+    amount_minor, currency = _money(entry.find("Amt"))
+    whole = BankStatementEntry(
+        booking_date=_date(entry, "BookgDt") or _date(entry, "ValDt"),
+        amount_minor=amount_minor,
+        currency=currency,
+        is_credit=_is_credit(entry),
+        is_booked=status == "BOOK",
+        is_reversal=_text(entry, "RvslInd").lower() not in ("", "false", "0"),
+        bank_reference=_text(entry, "AcctSvcrRef")[:_NAME_MAX],
+    )
+    if whole.is_booked and not whole.booking_date:
+        raise ValueError("the booking date (BookgDt) is missing")
+    details = entry.findall("NtryDtls/TxDtls")
+    if not _is_combined(entry, whole, details):
+        if details:
+            _describe(whole, details[0])
+            whole.bank_reference = whole.bank_reference or _text(details[0], "Refs/AcctSvcrRef")[:_NAME_MAX]
+        whole.text = whole.text or _text(entry, "AddtlNtryInf")[:_TEXT_MAX]
+        yield whole
+    elif len(details) > 1 and (parts := _split(whole, details)):
+        yield from parts
+    else:
+        # The text of one part would have the whole amount credited to the sender of that part.
+        whole.text = "Several transfers that the bank booked as one"
+        yield whole
+
+
+def _is_combined(entry: _Element, whole: BankStatementEntry, details: list[_Element]) -> bool:
+    """Return whether an entry combines several transfers, even if the bank does not describe all of them."""
+    counts = {(count.text or "").strip().lstrip("0") for count in entry.iterfind("NtryDtls/Btch/NbOfTxs")}
+    if len(details) > 1 or counts - {"", "1"}:
+        return True
+    # Charges can make a credit smaller than its only transfer, but nothing makes it larger.
+    return whole.is_credit and any(0 < (_part_minor(part, whole) or 0) < whole.amount_minor for part in details)
+
+
+def _part_minor(detail: _Element, whole: BankStatementEntry) -> int | None:
+    """Return the amount of one transfer of an entry, or None unless it is stated in the entry's currency."""
+    amounts = (amount for path in _PART_AMOUNTS for amount in detail.iterfind(path))
+    return next((_money(amount)[0] for amount in amounts if amount.get("Ccy") == whole.currency), None)
+
+
+def _split(whole: BankStatementEntry, details: list[_Element]) -> list[BankStatementEntry]:
+    """Return the transfers that an entry combines, or nothing unless they add up to the entry."""
+    parts = []
+    for detail in details:
+        if (amount_minor := _part_minor(detail, whole)) is None:
+            return []
+        parts.append(part := BankStatementEntry())
+        part.CopyFrom(whole)
+        part.amount_minor = amount_minor
+        part.is_credit = _is_credit(detail) if _text(detail, "CdtDbtInd") else whole.is_credit
+        part.bank_reference = _text(detail, "Refs/AcctSvcrRef")[:_NAME_MAX] or whole.bank_reference
+        _describe(part, detail)
+    total_minor = sum(part.amount_minor * (1 if part.is_credit == whole.is_credit else -1) for part in parts)
+    return parts if total_minor == whole.amount_minor else []
+
+
+def _describe(transfer: BankStatementEntry, detail: _Element) -> None:
+    """Set the text and the counterparty of a transfer from its TxDtls."""
+    paths = "RmtInf/Strd/CdtrRefInf/Ref", "RmtInf/Ustrd", "RmtInf/Strd/AddtlRmtInf"
+    remittance = _clean(" ".join(line.text or "" for path in paths for line in detail.iterfind(path)))
+    transfer.text = (remittance or _text(detail, "AddtlTxInf"))[:_TEXT_MAX]
+    party = "RltdPties/Dbtr" if transfer.is_credit else "RltdPties/Cdtr"
+    transfer.counterparty = _text(detail, f"{party}/Nm", f"{party}/Pty/Nm")[:_NAME_MAX]
+
+
+def _money(amount: _Element | None) -> tuple[int, str]:
+    """Return an amount in minor units, and its currency."""
+    if amount is None:
+        raise ValueError("the amount (Amt) is missing")
+    text, currency = (amount.text or "").strip(), normalize_currency(amount.get("Ccy", ""))
+    if _DECIMAL.fullmatch(text) and not len(amount):
+        with suppress(ValueError):
+            return parse_amount(Decimal(text), currency), currency
+    raise ValueError(f"{quote(text)} is not a valid amount in {currency}")
+
+
+def _is_credit(element: _Element) -> bool:
+    if (direction := _text(element, "CdtDbtInd")) not in ("CRDT", "DBIT"):
+        raise ValueError(f"the direction (CdtDbtInd) is {quote(direction)} instead of CRDT or DBIT")
+    return direction == "CRDT"
+
+
+def _date(element: _Element, name: str) -> str:
+    """Return a date as YYYY-MM-DD, or "". The time zone is ignored, because the bank's own day counts."""
+    text = _text(element, f"{name}/Dt", f"{name}/DtTm")
+    try:
+        return text and date.fromisoformat(text[:10]).isoformat()
+    except ValueError:
+        raise ValueError(f"{quote(text)} is not a valid date") from None
+
+
+def _text(element: _Element, *paths: str) -> str:
+    """Return the text at the first of the ``paths`` that has one, or ""."""
+    return next(filter(None, (_clean(element.findtext(path, "")) for path in paths)), "")
+
+
+def _clean(text: str) -> str:
+    """Return one line with single spaces, and without the characters that could disguise text on a screen."""
+    text = " ".join(text.split())
+    return text if text.isprintable() else " ".join("".join(filter(str.isprintable, text)).split())

@@ -1,0 +1,199 @@
+"""A camt.053 file yields exactly the transfers that the bank booked, or an error."""
+
+import pytest
+
+from interbank.v1.bank_statement_pb2 import BankStatementEntry
+from nodes.core.top_up import find_references, reference_of
+from nodes.presentation.bank_statements import FILE_BYTES_MAX, read_bank_statements
+
+IBAN, OTHER_IBAN = "DE89370400440532013000", "NL91ABNA0417164300"
+ANNA, BEN = reference_of("anna@UNI"), reference_of("ben@UNI")
+
+
+def tag(path: str, content: str) -> str:
+    for name in reversed(path.split("/")):
+        content = f"<{name}>{content}</{name}>"
+    return content
+
+
+def money(amount: str, direction: str = "", currency: str = "EUR") -> str:
+    return f'<Amt Ccy="{currency}">{amount}</Amt>' + (direction and tag("CdtDbtInd", direction))
+
+
+def entry(*content: str, amount="25.00", direction="CRDT", status="BOOK", day="<Dt>2026-03-02</Dt>") -> str:
+    return tag("Ntry", money(amount, direction) + tag("Sts", status) + tag("BookgDt", day) + "".join(content))
+
+
+def detail(text: str, *content: str) -> str:
+    return tag("NtryDtls/TxDtls", "".join(content) + tag("RmtInf/Ustrd", text))
+
+
+def statement(*content: str, account: str = tag("IBAN", IBAN)) -> str:
+    return tag("Stmt", tag("Acct/Id", account) + "".join(content))
+
+
+def document(*statements: str, name: str = "camt.053.001.02", prolog: str = "") -> bytes:
+    body = tag("BkToCstmrStmt", "".join(statements))
+    return f'{prolog}<Document xmlns="urn:iso:std:iso:20022:tech:xsd:{name}">{body}</Document>'.encode()
+
+
+def file_of(*entries: str, **options: str) -> bytes:
+    return document(statement(*entries), **options)
+
+
+def read(*entries: str, **options: str) -> list[BankStatementEntry]:
+    [found] = read_bank_statements(file_of(*entries, **options))
+    return list(found.entries)
+
+
+@pytest.mark.parametrize(
+    ("version", "status", "day", "amount", "party"),
+    [
+        ("02", "BOOK", tag("Dt", "2026-03-02"), tag("AmtDtls/TxAmt", money("25")), "Dbtr/Nm"),
+        ("04", "BOOK", tag("Dt", "2026-03-02+01:00"), money("25.0", "CRDT"), "Dbtr/Nm"),
+        ("08", tag("Cd", "BOOK"), tag("DtTm", "2026-03-02T00:15:00+01:00"), money("25.00"), "Dbtr/Pty/Nm"),
+    ],
+)
+def test_every_version_yields_the_same_transfer(version, status, day, amount, party):
+    remittance = tag("Ustrd", "for\n  lunch") + tag("Ustrd", "in May") + tag("Strd/CdtrRefInf/Ref", ANNA)
+    details = tag("NtryDtls/TxDtls", amount + tag(f"RltdPties/{party}", "Anna Groß") + tag("RmtInf", remittance))
+    content = tag("AcctSvcrRef", "B1"), details, tag("AddtlNtryInf", f"Version {version}")
+    assert read(entry(*content, status=status, day=day), name=f"camt.053.001.{version}") == [
+        BankStatementEntry(
+            booking_date="2026-03-02",
+            amount_minor=2500,
+            currency="EUR",
+            is_credit=True,
+            is_booked=True,
+            bank_reference="B1",
+            text=f"{ANNA} for lunch in May",
+            counterparty="Anna Groß",
+        )
+    ]
+
+
+@pytest.mark.parametrize(
+    ("xml", "field", "value"),
+    [
+        (entry(direction="DBIT"), "is_credit", False),
+        (entry(detail("", money("25", "CRDT")), direction="DBIT"), "is_credit", False),
+        (entry(status="PDNG", day=""), "is_booked", False),
+        (entry(status=tag("Cd", "INFO")), "is_booked", False),
+        (entry(tag("RvslInd", "true")), "is_reversal", True),
+        (entry(tag("RvslInd", "1")), "is_reversal", True),
+        (entry(tag("RvslInd", "false")), "is_reversal", False),
+        (entry().replace("EUR", "CHF"), "currency", "CHF"),
+        (entry(amount=" 1.50000 "), "amount_minor", 150),
+        (entry(amount=".5"), "amount_minor", 50),
+        (entry(amount="1<!-- -->0"), "amount_minor", 1000),
+        (entry(detail("", tag("AmtDtls/InstdAmt", money("30", currency="USD")))), "amount_minor", 2500),
+        (entry(detail("less charges", tag("AmtDtls/TxAmt", money("27")))), "amount_minor", 2500),
+        (entry(detail("", tag("Refs/AcctSvcrRef", "T1"))), "bank_reference", "T1"),
+        (entry(detail("", tag("RltdPties/Cdtr/Nm", "Baker")), direction="DBIT"), "counterparty", "Baker"),
+        (entry(tag("AddtlNtryInf", ANNA)), "text", ANNA),
+        (entry(detail("", tag("AddtlTxInf", ANNA)), tag("AddtlNtryInf", "Credit")), "text", ANNA),
+        (entry(detail("a\u202e \x9bb")), "text", "a b"),
+    ],
+)
+def test_an_entry_is_read_as_the_bank_booked_it(xml, field, value):
+    [transfer] = read(xml)
+    assert getattr(transfer, field) == value
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "expected"),
+    [
+        (money("10", "CRDT"), money("15", "CRDT"), [1000, 1500]),
+        (tag("AmtDtls/TxAmt", money("10")), tag("AmtDtls/TxAmt", money("15")), [1000, 1500]),
+        (money("10"), money("17", currency="USD") + tag("AmtDtls/CntrValAmt", money("15")), [1000, 1500]),
+        (money("30", "CRDT"), money("5", "DBIT"), [3000, -500]),
+    ],
+)
+def test_a_combined_entry_is_split_if_its_parts_add_up(first, second, expected):
+    parts = read(entry(detail(ANNA, first), detail("", second), tag("AddtlNtryInf", ANNA)))
+    assert [part.amount_minor if part.is_credit else -part.amount_minor for part in parts] == expected
+    assert [part.text for part in parts] == [ANNA, ""]
+
+
+@pytest.mark.parametrize(
+    "details",
+    [
+        detail(ANNA, money("10")) + detail(BEN, money("16")),
+        detail(ANNA, money("10", "CRDT")) + detail(BEN, money("15", "DBIT")),
+        detail(ANNA, money("10")) + detail(BEN, money("15", currency="USD")),
+        detail(ANNA, money("25")) + detail(BEN),
+        detail(ANNA, money("10")),
+        tag("NtryDtls/Btch/NbOfTxs", "2") + detail(ANNA, money("25")),
+        tag("NtryDtls/Btch/NbOfTxs", "2"),
+    ],
+)
+def test_a_combined_entry_whose_parts_do_not_add_up_names_nobody(details):
+    [transfer] = read(entry(details, tag("AddtlNtryInf", ANNA)))
+    assert (transfer.amount_minor, find_references(transfer.text)) == (2500, set())
+
+
+def test_the_statements_of_one_account_are_joined_without_their_overlap():
+    def closing(day: str, amount: str, direction: str) -> str:
+        return tag("Bal", tag("Tp/CdOrPrtry/Cd", "CLBD") + money(amount, direction) + tag("Dt/Dt", day))
+
+    anna, ben = entry(detail(ANNA)), entry(detail(BEN))
+    ours, other, plain = read_bank_statements(
+        document(
+            statement(closing("2026-03-03", "7", "DBIT"), anna, anna),
+            statement(anna, account=tag("IBAN", OTHER_IBAN)),
+            statement(closing("2026-03-02", "9", "CRDT"), anna, ben),
+            statement(account=tag("Othr/Id", "12345")),
+        )
+    )
+    assert [transfer.text for transfer in ours.entries] == [ANNA, ANNA, BEN]
+    assert (ours.iban, ours.closing_balance_minor, ours.closing_date) == (IBAN, -700, "2026-03-03")
+    assert (other.iban, len(other.entries), other.HasField("closing_balance_minor")) == (OTHER_IBAN, 1, False)
+    assert plain.iban == "12345"
+
+
+@pytest.mark.parametrize("encoding", ["UTF-8", "ISO-8859-1", "UTF-16"])
+def test_a_file_is_read_in_its_declared_encoding(encoding):
+    text = file_of(entry(detail("Grüße")), prolog=f'<?xml version="1.0" encoding="{encoding}"?>').decode()
+    assert read_bank_statements(text.encode(encoding))[0].entries[0].text == "Grüße"
+
+
+LAUGHS = "".join(f'<!ENTITY e{level + 1} "{f"&e{level};" * 10}">' for level in range(9))
+EXTERNAL = file_of(entry(detail("&e;")), prolog='<!DOCTYPE Document [<!ENTITY e SYSTEM "file:///etc/passwd">]>')
+REFUSED = {
+    "empty": (b"", "not well-formed"),
+    "csv": (b"account,amount\n", "not well-formed"),
+    "truncated": (file_of(entry())[:-20], "not well-formed"),
+    "other XML": (b"<html/>", "not a bank statement"),
+    "report": (file_of(entry(), name="camt.052.001.02"), "a camt.052"),
+    "notification": (file_of(entry(), name="camt.054.001.08"), "a camt.054"),
+    "payment file": (file_of(entry(), name="pain.001.001.09"), "a pain.001"),
+    "no statement": (document(), "no statement"),
+    "no account": (document(statement(account="")), "statement 1, the account"),
+    "external entity": (EXTERNAL, "DOCTYPE"),
+    "external entity in UTF-16": (EXTERNAL.decode().encode("utf-16"), "DOCTYPE"),
+    "external DTD": (file_of(prolog='<!DOCTYPE Document SYSTEM "http://localhost:1/a.dtd">'), "DOCTYPE"),
+    "entity bomb": (file_of("&e9;", prolog=f'<!DOCTYPE Document [<!ENTITY e0 "ha">{LAUGHS}]>'), "DOCTYPE|formed"),
+    "deep": (file_of("<a>" * 5000 + "</a>" * 5000), "not well-formed"),
+    "many elements": (file_of("<a/>" * 1_000_000), "too large"),
+    "no direction": (file_of(entry(), entry(direction="")), "entry 2 of statement 1, the direction"),
+    "no status": (file_of(entry(status="")), "status"),
+    "no date": (file_of(entry(day="")), "booking date"),
+    "impossible date": (file_of(entry(day=tag("Dt", "2026-02-30"))), "not a valid date"),
+    "unknown currency": (file_of(entry().replace("EUR", "EURO")), "ISO 4217"),
+    **{
+        f"amount {amount[:9]}": (file_of(entry(amount=amount)), "not a valid amount")
+        for amount in ("", "-5", "1e3", "NaN", "1.005", "1,000", "1_0", "\u0665", "1<a/>0", "9" * 5000)
+    },
+}
+
+
+@pytest.mark.parametrize("case", REFUSED)
+def test_a_malformed_or_hostile_file_is_refused(case):
+    data, message = REFUSED[case]
+    with pytest.raises(ValueError, match=message):
+        read_bank_statements(data)
+
+
+def test_a_huge_file_is_refused():
+    with pytest.raises(ValueError, match="too large"):
+        read_bank_statements(file_of(entry()).ljust(FILE_BYTES_MAX + 1))
