@@ -14,6 +14,11 @@ from hashlib import sha256
 from stdnum import iso11649
 from stdnum.iso7064 import mod_97_10
 
+HOLDER_MAX = 70
+"""The most characters that a SEPA transfer allows in the name of its recipient."""
+TEXT_MAX = 500
+"""The most characters in the operator's explanation of how to top up."""
+
 _DIGITS = 12
 _SEPARATORS = re.compile(r"[\s.\-\u2010-\u2015]+")
 _CANDIDATE = re.compile(f"RF[0-9]{{{2 + _DIGITS}}}")
@@ -34,3 +39,11 @@ def find_references(text: str) -> set[str]:
     """
     candidates = _CANDIDATE.findall(_SEPARATORS.sub("", text).upper())
     return {candidate for candidate in candidates if iso11649.is_valid(candidate)}
+
+
+def normalize_line(text: str, length_max: int) -> str:
+    """Return a setting that members read as one line with single spaces. Raises `ValueError`."""
+    line = " ".join(text.split())
+    if len(line) > length_max or not line.isprintable():
+        raise ValueError(f"must have at most {length_max} characters, all of which are visible")
+    return line

@@ -161,6 +161,9 @@ def _declare_bank(config: ClusterConfig, name: str) -> pb.DeclaredBank:
         addresses="" if config.deployment else bank_addresses(config, name),
         net_debit_cap_minor=parse_amount(bank.net_debit_cap, config.currency) if bank.net_debit_cap else None,
         bic=bank.bic,
+        iban=bank.iban,
+        account_holder=bank.account_holder,
+        top_up_text=bank.top_up_text,
     )
 
 

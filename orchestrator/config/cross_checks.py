@@ -55,7 +55,7 @@ def check_sections(document: YamlDocument) -> None:
     _check_addresses(document, nodes, web)
     _check_durations(document)
     _check_limits(document)
-    _check_bics(document, nodes)
+    _check_bank_identifiers(document, nodes)
 
 
 def check_settings(document: YamlDocument, config: ClusterConfig) -> None:
@@ -247,11 +247,20 @@ def _check_limits(document: YamlDocument) -> None:
             document.report((*section, key), f"{error}; for no limit, write `{NO_CAP}`")
 
 
-def _check_bics(document: YamlDocument, nodes: Mapping[KeyPath, object]) -> None:
+def _check_bank_identifiers(document: YamlDocument, nodes: Mapping[KeyPath, object]) -> None:
     owners: dict[str, KeyPath] = {}
-    for key, node in nodes.items():
-        if isinstance(node, BankConfig) and node.bic and (owner := owners.setdefault(node.bic, key)) != key:
-            document.report((*key, "bic"), f"is already the BIC of {owner[-1]}")
+    for key, bank in nodes.items():
+        if not isinstance(bank, BankConfig):
+            continue
+        for name, identifier in ("bic", bank.bic), ("iban", bank.iban):
+            if identifier and (owner := owners.setdefault(identifier, key)) != key:
+                document.report((*key, name), f"is already the {name.upper()} of {owner[-1]}")
+        if bank.iban and bank.ledger:
+            document.report((*key, "iban"), "must be removed: a bank with its own ledger takes no deposits")
+        elif bank.iban and not bank.account_holder:
+            document.report((*key, "iban"), "requires the name of the account holder as well")
+        elif bank.account_holder and not bank.iban:
+            document.report((*key, "account_holder"), "requires the IBAN of the account as well")
 
 
 def _check_durations(document: YamlDocument) -> None:

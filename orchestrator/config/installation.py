@@ -42,6 +42,9 @@ class Installation:
     commit_log: str | None
     backup_directory: str | None
     offsite: str | None = None
+    iban: str | None = None
+    account_holder: str | None = None
+    top_up_text: str | None = None
     help_url: str | None
     imprint_url: str | None
     privacy_url: str | None
@@ -65,6 +68,7 @@ class Installation:
         return create_files(root, files)
 
     def _settings(self) -> dict[str, object]:
+        bank_settings = self._given("ceiling", "net_debit_cap", "iban", "account_holder", "top_up_text")
         return {
             "operator": self._given("name", "help_url", "imprint_url", "privacy_url"),
             **self._given("currency", "time_zone"),
@@ -79,7 +83,7 @@ class Installation:
             "alerts": {"urls_file": _ALERT_URLS},
             "gateway": {"address": GatewayConfig().address, **self._given("commit_log")},
             "banks": {
-                bank: {"address": f"localhost:{port}", **self._given("ceiling", "net_debit_cap")}
+                bank: {"address": f"localhost:{port}", **bank_settings}
                 for port, bank in enumerate(self.banks, _FIRST_BANK_PORT)
             },
             "settlement": {"close_every": "month"},

@@ -19,6 +19,7 @@ from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S
 from interbank.money import parse_amount
 from interbank.names import (
     normalize_bic,
+    normalize_iban,
     parse_time_zone,
     split_address,
 )
@@ -35,6 +36,7 @@ from nodes.core.providers import (
     is_issuer,
     is_scope,
 )
+from nodes.core.top_up import HOLDER_MAX, TEXT_MAX, normalize_line
 from orchestrator.config.field_types import (
     LOOPBACK_HOST,
     Address,
@@ -361,6 +363,23 @@ class BankConfig(NodeConfig):
     files can identify the bank by its BIC, and camt.053 statements show it. No two banks may have the same BIC.
     `HDFCINBBXXX` counts as the same BIC as `HDFCINBB`, but any other branch code makes a different one. A change
     takes effect after `cluster apply`. By default, the bank has no BIC.
+    """
+    iban: Annotated[str, AfterValidator(normalize_iban)] = ""
+    """The IBAN of the real bank account that holds the money of this bank's customers, such as
+    `DE89 3704 0044 0532 0130 00`. The wallet shows it to those customers for top-ups by bank transfer, and the
+    staff upload its statements. It requires `account_holder`. No two banks may have the same IBAN, and a bank with
+    its own `ledger` cannot have one. A change takes effect after `cluster apply`, and cannot be made in the
+    console. By default, the bank takes no top-ups by bank transfer.
+    """
+    account_holder: Annotated[str, AfterValidator(lambda text: normalize_line(text, HOLDER_MAX))] = ""
+    """The name in which the account with the `iban` is held, in up to 70 characters. Write it exactly as the real
+    bank does, because a customer's banking app compares the two. This key is required with `iban`.
+    """
+    top_up_text: Annotated[str, AfterValidator(lambda text: normalize_line(text, TEXT_MAX))] = ""
+    """Your own explanation of how this bank's customers can top up, such as `Pay cash at the library's desk.` The
+    wallet shows it as plain text in every language, below the details for a bank transfer if there is an `iban`.
+    Write up to 500 characters. A change takes effect after `cluster apply`. By default, there is no text, and the
+    wallet offers **Top up** only if there is an `iban`.
     """
     oidc: OidcConfig | None = None
     """The OpenID Connect provider for the customers whom this bank enrols. Those customers have no password in the

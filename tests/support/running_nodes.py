@@ -16,6 +16,7 @@ from uuid import uuid4
 
 import grpc
 import uuid_utils
+from msgspec import structs
 
 from interbank import Client
 from interbank.names import PeerKind
@@ -141,7 +142,7 @@ class RunningNodes:
 
     def _addressed_banks(self) -> dict[str, Bank]:
         return {
-            name: Bank(name, self.addresses.get(name, ""), bank.net_debit_cap_minor, bank.bic)
+            name: structs.replace(bank, name=name, addresses=self.addresses.get(name, ""))
             for name, bank in self.banks.items()
         }
 

@@ -475,6 +475,9 @@ class DeclaredBank(google.protobuf.message.Message):
     ADDRESSES_FIELD_NUMBER: builtins.int
     NET_DEBIT_CAP_MINOR_FIELD_NUMBER: builtins.int
     BIC_FIELD_NUMBER: builtins.int
+    IBAN_FIELD_NUMBER: builtins.int
+    ACCOUNT_HOLDER_FIELD_NUMBER: builtins.int
+    TOP_UP_TEXT_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the bank, such as `HDFC`. Required."""
     addresses: builtins.str
@@ -487,6 +490,14 @@ class DeclaredBank(google.protobuf.message.Message):
     """
     bic: builtins.str
     """The BIC of the bank. Optional. No two banks may have the same BIC."""
+    iban: builtins.str
+    """The IBAN of the real account to which the bank's customers send top-ups. Optional. No two banks may have the
+    same IBAN.
+    """
+    account_holder: builtins.str
+    """The name in which the real account is held: up to 70 characters on one line. It is required with `iban`."""
+    top_up_text: builtins.str
+    """The operator's own explanation of how to top up: up to 500 characters on one line. Optional."""
     def __init__(
         self,
         *,
@@ -494,9 +505,12 @@ class DeclaredBank(google.protobuf.message.Message):
         addresses: builtins.str = ...,
         net_debit_cap_minor: builtins.int | None = ...,
         bic: builtins.str = ...,
+        iban: builtins.str = ...,
+        account_holder: builtins.str = ...,
+        top_up_text: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor", "net_debit_cap_minor", b"net_debit_cap_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor", "addresses", b"addresses", "bic", b"bic", "name", b"name", "net_debit_cap_minor", b"net_debit_cap_minor"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor", "account_holder", b"account_holder", "addresses", b"addresses", "bic", b"bic", "iban", b"iban", "name", b"name", "net_debit_cap_minor", b"net_debit_cap_minor", "top_up_text", b"top_up_text"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor"]) -> typing.Literal["net_debit_cap_minor"] | None: ...
 
 Global___DeclaredBank: typing_extensions.TypeAlias = DeclaredBank

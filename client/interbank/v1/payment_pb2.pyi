@@ -2080,6 +2080,7 @@ class GetBalanceRequest(google.protobuf.message.Message):
     BANK_FIELD_NUMBER: builtins.int
     USER_FIELD_NUMBER: builtins.int
     INCLUDE_DISPLAY_NAME_FIELD_NUMBER: builtins.int
+    INCLUDE_TOP_UP_INSTRUCTIONS_FIELD_NUMBER: builtins.int
     bank: builtins.str
     """The name of the bank to query, such as `HDFC`. If it is empty, the gateway queries every bank at which the
     user has a registered account.
@@ -2090,14 +2091,17 @@ class GetBalanceRequest(google.protobuf.message.Message):
     """
     include_display_name: builtins.bool
     """If true, the response includes `display_name`. Only the web console may set it."""
+    include_top_up_instructions: builtins.bool
+    """If true, the response includes `top_up_instructions`."""
     def __init__(
         self,
         *,
         bank: builtins.str = ...,
         user: builtins.str = ...,
         include_display_name: builtins.bool = ...,
+        include_top_up_instructions: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "include_display_name", b"include_display_name", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "include_display_name", b"include_display_name", "include_top_up_instructions", b"include_top_up_instructions", "user", b"user"]) -> None: ...
 
 Global___GetBalanceRequest: typing_extensions.TypeAlias = GetBalanceRequest
 
@@ -2110,6 +2114,7 @@ class GetBalanceResponse(google.protobuf.message.Message):
     BALANCES_FIELD_NUMBER: builtins.int
     UNAVAILABLE_BANKS_FIELD_NUMBER: builtins.int
     DISPLAY_NAME_FIELD_NUMBER: builtins.int
+    TOP_UP_INSTRUCTIONS_FIELD_NUMBER: builtins.int
     display_name: builtins.str
     """The user's full display name, if the user has one and the request sets `include_display_name`."""
     @property
@@ -2120,16 +2125,59 @@ class GetBalanceResponse(google.protobuf.message.Message):
     def unavailable_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The names of the banks that are unavailable. The user's accounts at these banks are missing from `balances`."""
 
+    @property
+    def top_up_instructions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___TopUpInstructions]:
+        """How to top up each of the active accounts in `balances`, if the request sets `include_top_up_instructions`.
+        An account is missing if its bank has neither an IBAN nor a text.
+        """
+
     def __init__(
         self,
         *,
         balances: collections.abc.Iterable[Global___Balance] | None = ...,
         unavailable_banks: collections.abc.Iterable[builtins.str] | None = ...,
         display_name: builtins.str = ...,
+        top_up_instructions: collections.abc.Iterable[Global___TopUpInstructions] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["balances", b"balances", "display_name", b"display_name", "unavailable_banks", b"unavailable_banks"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["balances", b"balances", "display_name", b"display_name", "top_up_instructions", b"top_up_instructions", "unavailable_banks", b"unavailable_banks"]) -> None: ...
 
 Global___GetBalanceResponse: typing_extensions.TypeAlias = GetBalanceResponse
+
+@typing.final
+class TopUpInstructions(google.protobuf.message.Message):
+    """How the owner of an account can add money to it."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ACCOUNT_FIELD_NUMBER: builtins.int
+    IBAN_FIELD_NUMBER: builtins.int
+    ACCOUNT_HOLDER_FIELD_NUMBER: builtins.int
+    REFERENCE_FIELD_NUMBER: builtins.int
+    TEXT_FIELD_NUMBER: builtins.int
+    account: builtins.str
+    """The account, written `user@BANK`."""
+    iban: builtins.str
+    """The IBAN to which the owner can send a bank transfer. It is empty if the bank takes no top-ups by transfer."""
+    account_holder: builtins.str
+    """The name of the transfer's recipient. It is set together with `iban`."""
+    reference: builtins.str
+    """The account's permanent creditor reference (ISO 11649), which the transfer must carry. It is set together
+    with `iban`.
+    """
+    text: builtins.str
+    """The operator's own explanation of how to top up, if there is one."""
+    def __init__(
+        self,
+        *,
+        account: builtins.str = ...,
+        iban: builtins.str = ...,
+        account_holder: builtins.str = ...,
+        reference: builtins.str = ...,
+        text: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "account_holder", b"account_holder", "iban", b"iban", "reference", b"reference", "text", b"text"]) -> None: ...
+
+Global___TopUpInstructions: typing_extensions.TypeAlias = TopUpInstructions
 
 @typing.final
 class Balance(google.protobuf.message.Message):

@@ -20,7 +20,7 @@ from interbank.names import (
 from interbank.sanitize import validate_memo
 from interbank.v1 import access_pb2, passkey_pb2
 from interbank.v1 import admin_pb2 as pb
-from nodes.core import display_names
+from nodes.core import display_names, top_up
 from nodes.core.limits import UserLimits
 from nodes.core.merchants import parse_merchant
 from nodes.core.passkeys import Passkey
@@ -210,7 +210,16 @@ def banks_from_proto(messages: Iterable[pb.DeclaredBank]) -> dict[str, Bank]:
         check_field(
             "banks", not bic or all(bank.bic != bic for bank in banks.values()), "must each have a different BIC"
         )
-        banks[each.name] = Bank(each.name, each.addresses, cap_minor, bic)
+        iban = each.iban and _parse("banks", each.iban[:64], normalize_iban)
+        is_unique = all(bank.iban != iban for bank in banks.values())
+        check_field("banks", not iban or is_unique, "must each have a different IBAN")
+        try:
+            holder = top_up.normalize_line(each.account_holder, top_up.HOLDER_MAX)
+            text = top_up.normalize_line(each.top_up_text, top_up.TEXT_MAX)
+        except ValueError as error:
+            raise invalid_fields(("banks", f"have an account holder or a top-up text that {error}")) from None
+        check_field("banks", bool(iban) == bool(holder), "must have both an IBAN and its holder, or neither")
+        banks[each.name] = Bank(each.name, each.addresses, cap_minor, bic, iban, holder, text)
     return banks
 
 

@@ -1,13 +1,16 @@
 """Reads a user's balances. The gateway stores no balances, so it asks the banks that hold the user's accounts."""
 
 import asyncio
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 
 from interbank.names import fold_bank
-from interbank.v1 import bank_pb2
+from interbank.v1 import bank_pb2, payment_pb2
 from nodes.core.coordinator import (
     BankUnknown,
 )
+from nodes.core.registry import Bank
+from nodes.core.top_up import reference_of
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codecs.payments import (
@@ -62,3 +65,21 @@ async def list_banks_of(user: str, state: GatewayState) -> set[str]:
     """Return the banks at which the registry lists an account of ``user``. Call it in a query."""
     record = (await state.store.registry.load_users([user])).get(user)
     return {account.bank for account in record.accounts} if record else set()
+
+
+def explain_top_ups(
+    accounts: Iterable[bank_pb2.GetBalancesResponse], banks: Mapping[str, Bank]
+) -> Iterator[payment_pb2.TopUpInstructions]:
+    """Yield the instructions for each account of `read_accounts` that can be topped up now."""
+    for response in accounts:
+        for balance in response.balances:
+            bank = banks.get(balance.account.partition("@")[2])
+            if bank is None or balance.status != payment_pb2.ACCOUNT_STATUS_ACTIVE:
+                continue
+            instructions = payment_pb2.TopUpInstructions(account=balance.account, text=bank.top_up_text)
+            # A bank on another host need not declare its own ledger in cluster.yaml, but it takes no deposits.
+            if bank.iban and not response.has_own_ledger:
+                instructions.iban, instructions.account_holder = bank.iban, bank.account_holder
+                instructions.reference = reference_of(balance.account)
+            if instructions.iban or instructions.text:
+                yield instructions

@@ -14,7 +14,7 @@ from tests.support.gateway.administered import BANKS, Administered, entry
 from tests.support.registry import banks_request, users_request
 
 CONSOLE = Caller(Identity("payments.local", PeerKind.CLIENT, "console"), "thumbprint", None)
-CONTEXT = SimpleNamespace(peer=lambda: "ipv4:127.0.0.1:1")
+CONTEXT = SimpleNamespace(peer=lambda: "ipv4:127.0.0.1:1", time_remaining=lambda: None)
 USERS = [entry("alice", accounts={"ICICI": 5}), entry("dave", Role.OPERATOR)]
 
 

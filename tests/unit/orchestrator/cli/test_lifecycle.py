@@ -197,6 +197,15 @@ def test_init_gives_a_single_bank_a_cap_only_on_request(run, tmp_path, options, 
     assert load_config(tmp_path / "campus/cluster.yaml").banks["UNI"].net_debit_cap == cap
 
 
+def test_init_writes_the_settings_for_top_ups(run, tmp_path):
+    options = "--iban=DE89 3704 0044 0532 0130 00", "--account-holder=Union", "--top-up-text=Cash: at desk #1"
+    assert "single bank" in run(*REAL, "--bank=COOP", *options)[2]
+    assert run(*REAL, *options)[0] == 0
+    bank = load_config(tmp_path / "campus/cluster.yaml").banks["UNI"]
+    assert (bank.iban, bank.account_holder) == ("DE89370400440532013000", "Union")
+    assert bank.top_up_text == "Cash: at desk #1"
+
+
 @pytest.mark.parametrize(("options", "directory"), [([], "campus/backups"), (["--backup-directory=nas"], "nas")])
 def test_init_schedules_the_backups_of_an_installation(run, tmp_path, options, directory):
     assert run(*REAL, *options)[0] == 0
@@ -220,6 +229,9 @@ def test_init_schedules_the_backups_of_an_installation(run, tmp_path, options, d
         "--net-debit-cap=-1",
         "--per-payment=plenty",
         "--per-day=0.001",
+        "--iban=DE00",
+        "--iban=DE89370400440532013000",
+        "--account-holder=Union",
         "--help-url=javascript:0",
         "--replicated",
     ],

@@ -304,6 +304,25 @@ def test_a_bic_must_be_valid_and_unique(read, bic, error):
 
 
 @pytest.mark.parametrize(
+    ("settings", "key", "error"),
+    [
+        ("iban: de89 3704 0044 0532 0130 00, account_holder: B", "iban", "is already the IBAN of HDFC"),
+        ("iban: NL91ABNA0417164301, account_holder: B", "iban", "wrong check digits"),
+        ("iban: NL91ABNA0417164300, account_holder: B, ledger: example", "iban", "own ledger"),
+        ("iban: NL91ABNA0417164300, account_holder: ' '", "iban", "account holder"),
+        ("account_holder: B", "account_holder", "requires the IBAN"),
+        (f"iban: NL91ABNA0417164300, account_holder: {'B' * 71}", "account_holder", "at most 70"),
+        ('top_up_text: "a\\u202eb"', "top_up_text", "visible"),
+    ],
+)
+def test_the_settings_for_top_ups_must_be_valid_and_complete(read, settings, key, error):
+    first = "HDFC: {address: a:1, iban: DE89370400440532013000, account_holder: A}"
+    [found] = errors(read, f"banks:\n  {first}\n  SBI: {{address: a:2, {settings}}}")
+    assert f"banks.SBI.{key}" in found
+    assert error in found
+
+
+@pytest.mark.parametrize(
     ("written", "origin"),
     [
         ("HTTPS://Pay.Example.org:443/", "https://pay.example.org"),
