@@ -1638,13 +1638,6 @@ def test_only_staff_see_the_only_bank_in_statements_and_payment_details(cluster,
     assert f"{newcomer}@ICICI" in visit("eve").get("/account/statement", user=newcomer).texts("h2")
 
 
-def test_the_wallet_says_how_to_top_up_only_while_it_is_empty(cluster, newcomer):
-    member = log_in(cluster, newcomer)
-    assert not member.get("/account").select("#top-up")
-    open_transfer(member, "shop@HDFC").form(amount="100").submit()
-    assert member.get("/account").select("#top-up")
-
-
 def drawer(cashier):
     [figure] = cashier.get("/account/desk").texts(".drawer strong")
     assert cashier.get("/account/desk/drawer").texts("strong") == [figure]

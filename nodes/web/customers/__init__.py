@@ -1,7 +1,8 @@
 """The pages for payers and customers, which usually face the internet. `app` assembles them.
 
 - Logging in: `login`, `passkeys`, `oidc`, `activation` and `demo_users`. `security` manages a user's credentials.
-- An account: `account`, `receive` with its `sale`, `checkout` (requests and mandates), `api_keys` and `webhooks`.
+- An account: `account`, `top_up`, `receive` with its `sale`, `checkout` (requests and mandates), `api_keys` and
+  `webhooks`.
 - A stall's tills: `tills` for the owner, and `till` for a paired phone.
 - Paying: `approval`, with `approval_states`, `links`, `attempts` and `link_watcher`. `send` leads to it.
 - One transaction: `payment`, with its `diagram`.

@@ -140,7 +140,7 @@ async def _read_activity(console: Console, session: Session, search: _History) -
     where = search.to_filter(ZoneInfo(console.config.time_zone))
     query = pb.ListPaymentsRequest(page_token=search.after, user=search.user, filter=where)
     query.include_merchant_names = query.include_person_names = True
-    owner = pb.GetBalanceRequest(user=search.user, include_display_name=True)
+    owner = pb.GetBalanceRequest(user=search.user, include_display_name=True, include_top_up_instructions=True)
     with console.gateway.connect() as gateway:
         balances = await gateway.payments.GetBalance(owner, **options)
         history = await gateway.payments.ListPayments(query, **options)
@@ -152,6 +152,7 @@ async def _read_activity(console: Console, session: Session, search: _History) -
         "merchant_names": dict(history.merchant_names),
         "person_names": dict(history.person_names),
         "display_name": balances.display_name,
+        "can_top_up": bool(balances.top_up_instructions),
     }
 
 

@@ -29,6 +29,7 @@ from nodes.web.customers import (
     takings,
     till,
     tills,
+    top_up,
     webhooks,
 )
 from nodes.web.customers.cookies import APPROVAL_PATH
@@ -71,6 +72,7 @@ CUSTOMER_SCREENS = Screens(
             checkout,
             desk,
             receive,
+            top_up,
             till,
             tills,
             takings,

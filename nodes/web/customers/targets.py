@@ -25,6 +25,7 @@ PAGES = (
     "/account/takings",
     "/account/takings/search",
     "/account/tills",
+    "/account/top-up",
     "/account/webhooks",
     "/accounts",
     "/accounts/{}",
