@@ -66,6 +66,7 @@ def test_no_query_for_a_payment_its_user_or_a_handshake_scans_a_table():
         )
         assert await store.load_decisions([decision(n).transaction.key for n in range(1, 10)])
         assert await store.decisions_of(decision(3).transaction.payment_id)
+        assert await store.decisions_between([(decision(3).transaction.payment_id,) * 2])
         assert await store.history("alice", 2**63 - 1, 3)
         assert await store.history("bob", 2**63 - 1, 3)
         assert await store.newest_checkpoint("HDFC")

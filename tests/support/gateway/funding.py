@@ -1,0 +1,82 @@
+"""Banks with real ledgers for a gateway without a network, for tests of many deposits or withdrawals."""
+
+from interbank.blocking import run_without_loop
+from interbank.v1 import bank_pb2
+from nodes.bank import batch as bank_batch
+from nodes.gateway.banks.handshake import Challenge
+from nodes.storage import database_at
+from nodes.wire.codec import votes_to_proto
+from tests.support.gateway.engine import settle
+from tests.support.gateway.parts import FakeConnection
+
+OPENING_MINOR = 1000
+
+
+class LedgerConnection(FakeConnection):
+    """A bank at which alice and bob begin with `OPENING_MINOR`. It votes at once, unless it `is_silent`."""
+
+    def __init__(self, name, folder):
+        super().__init__(name)
+        store = run_without_loop(database_at(folder / f"{name}.db").open_bank(name))
+        self.state, self.is_silent, self._held = run_without_loop(bank_batch.load_state(name, store)), False, []
+        openings = dict.fromkeys(("alice", "bob"), OPENING_MINOR)
+        run_without_loop(bank_batch.open_accounts(self.state, openings, "INR", now_us=1))
+
+    async def connect(self, gateway):
+        """Connect to the newest start of an `Administered` gateway."""
+        self._engine = engine = gateway.engine
+        engine.banks.add(self)
+        engine.bank_connected(self.name, bank_pb2.TransactResponse())
+        heads = Challenge(None, None), bank_pb2.CompareHeadsResponse()
+        await engine.divergence.check(gateway.state, self.name, *heads)
+        await settle(engine)
+        engine.coordinator.opening.clear()
+
+    def send(self, batch):
+        self._held.append(batch)
+        if not self.is_silent:
+            self.respond()
+
+    def respond(self):
+        """Process the batches that have arrived, and stop being silent."""
+        self.is_silent, responses = False, []
+        while self._held:
+            batch = self._held.pop(0)
+            prepares, decisions = batch.prepares, batch.decisions
+            event = bank_batch.Received(prepares, [True] * len(prepares), decisions, None, 1)
+            run_without_loop(bank_batch.process_batch(self.state, [event], 2, responses.append))
+        for response in responses:
+            if response.votes:
+                votes = votes_to_proto(response.votes)
+                self._engine.bank_responded(self.name, bank_pb2.TransactResponse(votes=votes))
+
+    def _accounts(self):
+        return run_without_loop(self.state.store.load_accounts({"alice", "bob"}))
+
+    def gains(self):
+        """Return how much alice and bob have gained."""
+        return [found.posted - OPENING_MINOR for found in sorted(self._accounts(), key=lambda found: found.name)]
+
+    async def list_balances(self, after, limit):
+        self.balances = [
+            {
+                "account": f"{found.name}@{self.name}",
+                "status": found.status,
+                "posted_minor": found.posted,
+                "available_minor": found.available,
+            }
+            for found in sorted(self._accounts(), key=lambda found: found.name)
+        ]
+        return await super().list_balances(after, limit)
+
+
+async def start_with_banks(gateway, folder):
+    """Start an `Administered` gateway with the customers alice and bob, and return its banks by name."""
+    await gateway.start()
+    await gateway.apply([])
+    for name in ("alice", "bob"):
+        await gateway.add(name, accounts=[{"bank": "HDFC"}, {"bank": "ICICI"}])
+    banks = {name: LedgerConnection(name, folder) for name in ("HDFC", "ICICI")}
+    for bank in banks.values():
+        await bank.connect(gateway)
+    return banks
