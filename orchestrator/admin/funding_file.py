@@ -37,10 +37,10 @@ from interbank.spreadsheets import Header, LocalAmounts
 from interbank.v1.account_pb2 import ChangeAccountRequest, ChangeAccountResponse
 from interbank.v1.operator_pb2 import BankStatus
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE, OUTCOME_COMMITTED, Balance, Payment, TransactionKind
+from nodes.common.csv_files import IGNORE_ADVICE, read_csv, refuse_rounded_number, refuse_split_amount
 from nodes.common.errors import CommandError
 from nodes.core.models import BY_OPERATOR, Kind, Reason
 from orchestrator.admin.client import AdminClient, query_banks
-from orchestrator.admin.csv_files import IGNORE_ADVICE, read_csv, refuse_rounded_number, refuse_split_amount
 from orchestrator.admin.users import confirm
 from orchestrator.config.topology import ClusterConfig
 

@@ -39,12 +39,12 @@ from interbank.spreadsheets import Header, fold_column_name
 from interbank.v1 import admin_pb2
 from interbank.v1.access_pb2 import ROLE_CUSTOMER
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED
+from nodes.common.csv_files import IGNORE_ADVICE, read_csv, refuse_split_amount
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.core.display_names import parse_contact, parse_display_name
 from nodes.presentation.users import INVITED, LINK_EXPIRED, describe_status
 from orchestrator.admin.client import AdminClient, query_banks
-from orchestrator.admin.csv_files import IGNORE_ADVICE, read_csv, refuse_split_amount
 from orchestrator.admin.users import confirm, describe_link, list_users
 from orchestrator.config.topology import ClusterConfig
 

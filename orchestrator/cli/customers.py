@@ -243,8 +243,8 @@ def _read_customers(
     file: Path, columns: list[str], encoding: str, ignored: Collection[str], optional: Sequence[str] = ()
 ) -> dict[int, dict[str, str]]:
     """Map each line number to its name and subjects, by column. All are checked before any is sent."""
+    from nodes.common.csv_files import IGNORE_ADVICE, read_csv, refuse_rounded_number
     from nodes.core.display_names import parse_display_name
-    from orchestrator.admin.csv_files import IGNORE_ADVICE, read_csv, refuse_rounded_number
 
     separator, rows = read_csv(file, encoding)
     line, titles = rows[0] if rows else (1, [])

@@ -17,9 +17,25 @@ _ROUNDED_NUMBER = re.compile(r"[0-9]([.,][0-9]+)?E\+[0-9]+")
 """How Excel saves a number of twelve or more digits."""
 
 
+class UnreadableCsv(ValueError):
+    """A file is not CSV text. ``line`` is the line at which reading it failed."""
+
+    def __init__(self, line: int, message: str) -> None:
+        super().__init__(message)
+        self.line = line
+
+
 def read_csv(path: Path, encoding: str) -> tuple[str, list[tuple[int, list[str]]]]:
-    """Return the separator, and the line number and the cells of each filled row. Raises `CommandError`."""
-    content, rows, line = path.read_bytes(), [], 1
+    """Like `split_csv`, for the file of a command. Raises `CommandError`."""
+    try:
+        return split_csv(path.read_bytes(), encoding)
+    except UnreadableCsv as error:
+        raise CommandError(f"{path}, line {error.line}: {error}") from None
+
+
+def split_csv(content: bytes, encoding: str) -> tuple[str, list[tuple[int, list[str]]]]:
+    """Return the separator, and the line number and the cells of each filled row. Raises `UnreadableCsv`."""
+    rows, line = [], 1
     try:
         codec = choose_encoding(content, encoding, "`--encoding windows-1252`")
         lines = io.TextIOWrapper(io.BytesIO(content), codec).readlines()
@@ -31,11 +47,9 @@ def read_csv(path: Path, encoding: str) -> tuple[str, list[tuple[int, list[str]]
                 rows.append((line, cells))
             line = reader.line_num + 1
     except EncodingError as error:
-        raise CommandError(f"{path}, line {error.line}: the file {error}") from None
+        raise UnreadableCsv(error.line, f"the file {error}") from None
     except csv.Error as error:
-        raise CommandError(
-            f"{path}, line {line}: the row is not valid CSV ({error}); check its quotation marks"
-        ) from None
+        raise UnreadableCsv(line, f"the row is not valid CSV ({error}); check its quotation marks") from None
     return separator, rows
 
 
