@@ -24,6 +24,8 @@ from interbank.v1 import (
     audit_pb2_grpc,
     bank_pb2,
     bank_pb2_grpc,
+    funding_pb2,
+    funding_pb2_grpc,
     operator_pb2,
     operator_pb2_grpc,
     settlement_pb2,
@@ -40,6 +42,8 @@ NO_RESPONSE = "it does not respond"
 """The reason that is reported for a node that is down or has timed out."""
 _RECONCILE_TIMEOUT_S = 3600.0
 """The bank reads every transfer that it has ever made, and gives up on a ledger that stops answering."""
+_PREVIEW_TIMEOUT_S = 3600.0
+"""The gateway reads every earlier deposit or withdrawal."""
 _MANDATES_PAGE = 200
 _FAILOVER_PAUSES_S = 0.5, 1.0, 1.5
 """Between the attempts of a call to a node with replicas, which is unavailable while its leader changes."""
@@ -59,6 +63,7 @@ class AdminClient(Connection):
         super()._open()
         self._node = operator_pb2_grpc.NodeServiceStub(self._channel)
         self._accounts = account_pb2_grpc.AccountServiceStub(self._channel)
+        self._funding = funding_pb2_grpc.FundingServiceStub(self._channel)
         self._admin = admin_pb2_grpc.AdminServiceStub(self._channel)
         self._api_keys = api_key_pb2_grpc.ApiKeyAdminServiceStub(self._channel)
         self._audit = audit_pb2_grpc.AuditServiceStub(self._channel)
@@ -194,6 +199,24 @@ class AdminClient(Connection):
     def change_account(self, request: account_pb2.ChangeAccountRequest) -> account_pb2.ChangeAccountResponse:
         """Deposit, withdraw, freeze, unfreeze or close. It is safe to repeat the same request."""
         return self._call(lambda: self._accounts.ChangeAccount, request)
+
+    def preview_batch(self, parts: Sequence[funding_pb2.FundingBatch]) -> funding_pb2.PreviewLargeBatchResponse:
+        """Return the whole preview of a batch, each of whose parts fits into one request."""
+
+        def call(
+            requests: Sequence[funding_pb2.PreviewLargeBatchRequest], **options: Any
+        ) -> funding_pb2.PreviewLargeBatchResponse:
+            preview = funding_pb2.PreviewLargeBatchResponse()
+            for response in self._funding.PreviewLargeBatch(iter(requests), **options):
+                preview.MergeFrom(response)
+            return preview
+
+        requests = [funding_pb2.PreviewLargeBatchRequest(batch=part) for part in parts]
+        return self._call(lambda: call, requests, timeout=_PREVIEW_TIMEOUT_S)
+
+    def run_batch(self, request: funding_pb2.RunBatchRequest) -> funding_pb2.RunBatchResponse:
+        """Order the deposits or withdrawals of a batch. It is safe to repeat the same request."""
+        return self._call(lambda: self._funding.RunBatch, request, timeout=deadlines.slow_call_s)
 
     def void_authorization(
         self, request: account_pb2.VoidAuthorizationRequest

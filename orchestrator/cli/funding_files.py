@@ -1,7 +1,7 @@
 """`cluster account deposit-file` and `cluster account withdraw-file`."""
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,7 +16,8 @@ from orchestrator.output.console import Progress, print_result
 from orchestrator.output.errors import DECLINED, OK
 
 if TYPE_CHECKING:
-    from orchestrator.admin.funding_file import Plan, Row
+    from interbank.v1.funding_pb2 import FundingResult
+    from orchestrator.admin.funding_file import Plan
 
 _PROGRESS_ROWS = 100
 _HELP = """{summary}
@@ -37,7 +38,7 @@ Examples:
 
 
 def _parse_reason(text: str) -> str:
-    from orchestrator.admin.funding_file import parse_reason
+    from nodes.common.funding_file import parse_reason
 
     return parse_reason(text)
 
@@ -75,21 +76,29 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
     def command(
         *, file: Path, dry_run: bool, yes: bool, output: str, folder: ClusterFolder, **options: Any
     ) -> None:
+        from nodes.common.funding_file import read_funding_file
         from orchestrator.admin.client import connect_gateway
-        from orchestrator.admin.funding_file import FundingFile
+        from orchestrator.admin.funding_file import preview_file, run_plan
         from orchestrator.config.cluster_yaml import load_config
 
         config = load_config(folder.config)
         with connect_gateway(config) as gateway:
-            batch = FundingFile(config, gateway, kind, options["key"])
             with Progress() as progress:
                 progress.update("checking the file")
-                plan = batch.read(file, options["encoding"], options["reason"], options["ignored_columns"])
+                content = read_funding_file(
+                    file.read_bytes(),
+                    kind,
+                    config.currency,
+                    options["reason"],
+                    encoding=options["encoding"],
+                    ignored_columns=options["ignored_columns"],
+                )
+                plan = preview_file(gateway, kind, options["key"], content, file)
             click.echo("\n".join(_preview(verb, plan, config.currency)), err=True)
             if dry_run or not plan.rows:
                 how = "give the rows new ids" if plan.has_row_ids else "use a new --id"
                 advice = "" if plan.rows or not plan.earlier_minor else f"; to {verb} again, {how}"
-                print_result(output, f"no money was moved{advice}", **_to_json(plan, [], {}))
+                print_result(output, f"no money was moved{advice}", **_to_json(plan, [], []))
                 return
             if not yes:
                 _ask(f"{verb.capitalize()} {_total([row.amount_minor for row in plan.rows], config.currency)}?")
@@ -99,11 +108,13 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
                     # A pipe receives a line for each new message.
                     progress.update(f"{done - done % _PROGRESS_ROWS:,} of {count:,} rows are done", done)
 
-                declined = batch.run(options["actor"], show)
-        committed = [row.amount_minor for row in plan.rows if row not in declined]
+                declined = run_plan(gateway, plan, options["actor"], show)
+        declined_lines = {result.row.line for result in declined}
+        committed = [row.amount_minor for row in plan.rows if row.line not in declined_lines]
         lines = [
-            f"{file}, line {row.line}: {row.account} declined: {_describe_decline(reason)}"
-            for row, reason in declined.items()
+            f"{file}, line {result.row.line}: {result.row.account} declined:"
+            f" {_describe_decline(Reason(result.reason))}"
+            for result in declined
         ]
         lines.append(f"committed: {_total(committed, config.currency)}")
         if declined:
@@ -140,14 +151,14 @@ def _preview(verb: str, plan: "Plan", currency: str) -> list[str]:
     return lines
 
 
-def _to_json(plan: "Plan", committed_minor: Sequence[int], declined: Mapping["Row", Reason]) -> dict[str, Any]:
+def _to_json(plan: "Plan", committed_minor: Sequence[int], declined: Sequence["FundingResult"]) -> dict[str, Any]:
     return {
         "planned_minor": sum(row.amount_minor for row in plan.rows),
         "committed_minor": sum(committed_minor),
         "earlier_minor": sum(plan.earlier_minor),
         "declined": [
-            {"line": row.line, "account": row.account, "reason": reason.name.lower()}
-            for row, reason in declined.items()
+            {"line": result.row.line, "account": result.row.account, "reason": Reason(result.reason).name.lower()}
+            for result in declined
         ],
         "warnings": plan.warnings,
     }

@@ -836,6 +836,7 @@ class GetBalancesResponse(google.protobuf.message.Message):
     BALANCES_FIELD_NUMBER: builtins.int
     OPENING_MINOR_FIELD_NUMBER: builtins.int
     HAS_OWN_LEDGER_FIELD_NUMBER: builtins.int
+    CEILING_ROOM_MINOR_FIELD_NUMBER: builtins.int
     opening_minor: builtins.int
     """The opening balance of the account, in minor units, if the bank created the account itself. It is 0 if the
     account was created by a `TRANSACTION_KIND_OPEN` transaction.
@@ -843,6 +844,10 @@ class GetBalancesResponse(google.protobuf.message.Message):
     has_own_ledger: builtins.bool
     """True if the bank keeps its own ledger. Its balances then also change through activity that the gateway never
     sees.
+    """
+    ceiling_room_minor: builtins.int
+    """How much more money the bank accepts before it reaches its ceiling, in minor units. A bank without a ceiling
+    reports the largest value of the type. A bank of release 3.0, or with its own ledger, does not set the field.
     """
     @property
     def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.Balance]:
@@ -856,8 +861,11 @@ class GetBalancesResponse(google.protobuf.message.Message):
         balances: collections.abc.Iterable[interbank.v1.payment_pb2.Balance] | None = ...,
         opening_minor: builtins.int = ...,
         has_own_ledger: builtins.bool = ...,
+        ceiling_room_minor: builtins.int | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["balances", b"balances", "has_own_ledger", b"has_own_ledger", "opening_minor", b"opening_minor"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor", "ceiling_room_minor", b"ceiling_room_minor"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor", "balances", b"balances", "ceiling_room_minor", b"ceiling_room_minor", "has_own_ledger", b"has_own_ledger", "opening_minor", b"opening_minor"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor"]) -> typing.Literal["ceiling_room_minor"] | None: ...
 
 Global___GetBalancesResponse: typing_extensions.TypeAlias = GetBalancesResponse
 

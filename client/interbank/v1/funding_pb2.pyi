@@ -67,7 +67,9 @@ class FundingRow(google.protobuf.message.Message):
     reason: builtins.str
     """The reason, which the account's owner sees: up to 140 characters on one line."""
     row_id: builtins.str
-    """An optional idempotency key of the row. A row ID is committed at most once, whichever batches contain it."""
+    """An optional idempotency key of the row. A row ID is committed at most once, whichever batches contain it.
+    Case, whitespace and a number's leading zeros do not count. Either every row of a batch has one, or none has.
+    """
     def __init__(
         self,
         *,
@@ -170,6 +172,53 @@ class PreviewBatchResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["results", b"results", "warnings", b"warnings"]) -> None: ...
 
 Global___PreviewBatchResponse: typing_extensions.TypeAlias = PreviewBatchResponse
+
+@typing.final
+class PreviewLargeBatchRequest(google.protobuf.message.Message):
+    """The request message of `PreviewLargeBatch`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    BATCH_FIELD_NUMBER: builtins.int
+    @property
+    def batch(self) -> Global___FundingBatch:
+        """The next rows of the batch. Every part must have the same kind and key. Required."""
+
+    def __init__(
+        self,
+        *,
+        batch: Global___FundingBatch | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["batch", b"batch"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["batch", b"batch"]) -> None: ...
+
+Global___PreviewLargeBatchRequest: typing_extensions.TypeAlias = PreviewLargeBatchRequest
+
+@typing.final
+class PreviewLargeBatchResponse(google.protobuf.message.Message):
+    """The response message of `PreviewLargeBatch`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RESULTS_FIELD_NUMBER: builtins.int
+    WARNINGS_FIELD_NUMBER: builtins.int
+    @property
+    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___FundingResult]:
+        """The results of the next rows."""
+
+    @property
+    def warnings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The next remarks that do not prevent the batch from running."""
+
+    def __init__(
+        self,
+        *,
+        results: collections.abc.Iterable[Global___FundingResult] | None = ...,
+        warnings: collections.abc.Iterable[builtins.str] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["results", b"results", "warnings", b"warnings"]) -> None: ...
+
+Global___PreviewLargeBatchResponse: typing_extensions.TypeAlias = PreviewLargeBatchResponse
 
 @typing.final
 class RunBatchRequest(google.protobuf.message.Message):

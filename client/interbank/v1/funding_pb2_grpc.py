@@ -30,6 +30,9 @@ class FundingServiceStub(object):
 
     The payment ID of each row is derived from the batch, so repeating a batch moves only the money that has not
     moved yet.
+
+    A request may be at most 128 KiB, which fits about 2,000 rows. A larger batch can be run in parts with the same
+    key, as long as all rows of an account are in one part.
     """
 
     def __init__(self, channel):
@@ -43,6 +46,11 @@ class FundingServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_funding__pb2.PreviewBatchRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_funding__pb2.PreviewBatchResponse.FromString,
                 _registered_method=True)
+        self.PreviewLargeBatch = channel.stream_stream(
+                '/interbank.v1.FundingService/PreviewLargeBatch',
+                request_serializer=interbank_dot_v1_dot_funding__pb2.PreviewLargeBatchRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_funding__pb2.PreviewLargeBatchResponse.FromString,
+                _registered_method=True)
         self.RunBatch = channel.unary_unary(
                 '/interbank.v1.FundingService/RunBatch',
                 request_serializer=interbank_dot_v1_dot_funding__pb2.RunBatchRequest.SerializeToString,
@@ -55,6 +63,9 @@ class FundingServiceServicer(object):
 
     The payment ID of each row is derived from the batch, so repeating a batch moves only the money that has not
     moved yet.
+
+    A request may be at most 128 KiB, which fits about 2,000 rows. A larger batch can be run in parts with the same
+    key, as long as all rows of an account are in one part.
     """
 
     def PreviewBatch(self, request, context):
@@ -63,19 +74,31 @@ class FundingServiceServicer(object):
         Errors:
 
         - `INVALID_ARGUMENT`: a field of the batch is invalid. An error in a row is reported in that row instead.
+        - `FAILED_PRECONDITION`: a bank keeps its own ledger.
         - `UNAVAILABLE`: a bank is unavailable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PreviewLargeBatch(self, request_iterator, context):
+        """Like `PreviewBatch`, for a batch of any size. Send the batch in parts, and then close the stream of requests.
+        The responses are the parts of the preview.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RunBatch(self, request, context):
-        """Orders every row of a batch that has not been committed yet.
+        """Orders every row of a batch that has not been committed yet. Include an account's committed rows too, because
+        a row without a row ID is recognized only by its account and amount. Balances are not checked in advance, so a
+        bank may decline some rows.
 
         Errors:
 
         - `INVALID_ARGUMENT`: a field or a row is invalid. No money was moved.
-        - `FAILED_PRECONDITION`: the batch is waiting for a second operator (see `ProposalService`).
+        - `FAILED_PRECONDITION`: the batch is waiting for a second operator (see `ProposalService`), or a row
+        contradicts what has been committed. No money was moved.
         - `UNAVAILABLE`: some rows are left because a bank is unavailable. Repeat the request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -89,6 +112,11 @@ def add_FundingServiceServicer_to_server(servicer, server):
                     servicer.PreviewBatch,
                     request_deserializer=interbank_dot_v1_dot_funding__pb2.PreviewBatchRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_funding__pb2.PreviewBatchResponse.SerializeToString,
+            ),
+            'PreviewLargeBatch': grpc.stream_stream_rpc_method_handler(
+                    servicer.PreviewLargeBatch,
+                    request_deserializer=interbank_dot_v1_dot_funding__pb2.PreviewLargeBatchRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_funding__pb2.PreviewLargeBatchResponse.SerializeToString,
             ),
             'RunBatch': grpc.unary_unary_rpc_method_handler(
                     servicer.RunBatch,
@@ -108,6 +136,9 @@ class FundingService(object):
 
     The payment ID of each row is derived from the batch, so repeating a batch moves only the money that has not
     moved yet.
+
+    A request may be at most 128 KiB, which fits about 2,000 rows. A larger batch can be run in parts with the same
+    key, as long as all rows of an account are in one part.
     """
 
     @staticmethod
@@ -127,6 +158,33 @@ class FundingService(object):
             '/interbank.v1.FundingService/PreviewBatch',
             interbank_dot_v1_dot_funding__pb2.PreviewBatchRequest.SerializeToString,
             interbank_dot_v1_dot_funding__pb2.PreviewBatchResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PreviewLargeBatch(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/interbank.v1.FundingService/PreviewLargeBatch',
+            interbank_dot_v1_dot_funding__pb2.PreviewLargeBatchRequest.SerializeToString,
+            interbank_dot_v1_dot_funding__pb2.PreviewLargeBatchResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -41,6 +41,22 @@ _FundingServicePreviewBatchType = typing_extensions.TypeVar(
     ],
 )
 
+_FundingServicePreviewLargeBatchType = typing_extensions.TypeVar(
+    '_FundingServicePreviewLargeBatchType',
+    grpc.StreamStreamMultiCallable[
+        interbank.v1.funding_pb2.PreviewLargeBatchRequest,
+        interbank.v1.funding_pb2.PreviewLargeBatchResponse,
+    ],
+    grpc.aio.StreamStreamMultiCallable[
+        interbank.v1.funding_pb2.PreviewLargeBatchRequest,
+        interbank.v1.funding_pb2.PreviewLargeBatchResponse,
+    ],
+    default=grpc.StreamStreamMultiCallable[
+        interbank.v1.funding_pb2.PreviewLargeBatchRequest,
+        interbank.v1.funding_pb2.PreviewLargeBatchResponse,
+    ],
+)
+
 _FundingServiceRunBatchType = typing_extensions.TypeVar(
     '_FundingServiceRunBatchType',
     grpc.UnaryUnaryMultiCallable[
@@ -57,11 +73,14 @@ _FundingServiceRunBatchType = typing_extensions.TypeVar(
     ],
 )
 
-class FundingServiceStub(typing.Generic[_FundingServicePreviewBatchType, _FundingServiceRunBatchType]):
+class FundingServiceStub(typing.Generic[_FundingServicePreviewBatchType, _FundingServicePreviewLargeBatchType, _FundingServiceRunBatchType]):
     """Lets operators order a batch of deposits or withdrawals. The gateway serves it.
 
     The payment ID of each row is derived from the batch, so repeating a batch moves only the money that has not
     moved yet.
+
+    A request may be at most 128 KiB, which fits about 2,000 rows. A larger batch can be run in parts with the same
+    key, as long as all rows of an account are in one part.
     """
 
     @typing.overload
@@ -69,6 +88,10 @@ class FundingServiceStub(typing.Generic[_FundingServicePreviewBatchType, _Fundin
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.funding_pb2.PreviewBatchRequest,
             interbank.v1.funding_pb2.PreviewBatchResponse,
+        ],
+        grpc.StreamStreamMultiCallable[
+            interbank.v1.funding_pb2.PreviewLargeBatchRequest,
+            interbank.v1.funding_pb2.PreviewLargeBatchResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.funding_pb2.RunBatchRequest,
@@ -82,6 +105,10 @@ class FundingServiceStub(typing.Generic[_FundingServicePreviewBatchType, _Fundin
             interbank.v1.funding_pb2.PreviewBatchRequest,
             interbank.v1.funding_pb2.PreviewBatchResponse,
         ],
+        grpc.aio.StreamStreamMultiCallable[
+            interbank.v1.funding_pb2.PreviewLargeBatchRequest,
+            interbank.v1.funding_pb2.PreviewLargeBatchResponse,
+        ],
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.funding_pb2.RunBatchRequest,
             interbank.v1.funding_pb2.RunBatchResponse,
@@ -94,16 +121,25 @@ class FundingServiceStub(typing.Generic[_FundingServicePreviewBatchType, _Fundin
     Errors:
 
     - `INVALID_ARGUMENT`: a field of the batch is invalid. An error in a row is reported in that row instead.
+    - `FAILED_PRECONDITION`: a bank keeps its own ledger.
     - `UNAVAILABLE`: a bank is unavailable.
     """
 
+    PreviewLargeBatch: _FundingServicePreviewLargeBatchType
+    """Like `PreviewBatch`, for a batch of any size. Send the batch in parts, and then close the stream of requests.
+    The responses are the parts of the preview.
+    """
+
     RunBatch: _FundingServiceRunBatchType
-    """Orders every row of a batch that has not been committed yet.
+    """Orders every row of a batch that has not been committed yet. Include an account's committed rows too, because
+    a row without a row ID is recognized only by its account and amount. Balances are not checked in advance, so a
+    bank may decline some rows.
 
     Errors:
 
     - `INVALID_ARGUMENT`: a field or a row is invalid. No money was moved.
-    - `FAILED_PRECONDITION`: the batch is waiting for a second operator (see `ProposalService`).
+    - `FAILED_PRECONDITION`: the batch is waiting for a second operator (see `ProposalService`), or a row
+      contradicts what has been committed. No money was moved.
     - `UNAVAILABLE`: some rows are left because a bank is unavailable. Repeat the request.
     """
 
@@ -111,6 +147,10 @@ FundingServiceAsyncStub: typing_extensions.TypeAlias = FundingServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.funding_pb2.PreviewBatchRequest,
         interbank.v1.funding_pb2.PreviewBatchResponse,
+    ],
+    grpc.aio.StreamStreamMultiCallable[
+        interbank.v1.funding_pb2.PreviewLargeBatchRequest,
+        interbank.v1.funding_pb2.PreviewLargeBatchResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.funding_pb2.RunBatchRequest,
@@ -123,6 +163,9 @@ class FundingServiceServicer(metaclass=abc.ABCMeta):
 
     The payment ID of each row is derived from the batch, so repeating a batch moves only the money that has not
     moved yet.
+
+    A request may be at most 128 KiB, which fits about 2,000 rows. A larger batch can be run in parts with the same
+    key, as long as all rows of an account are in one part.
     """
 
     @abc.abstractmethod
@@ -136,7 +179,18 @@ class FundingServiceServicer(metaclass=abc.ABCMeta):
         Errors:
 
         - `INVALID_ARGUMENT`: a field of the batch is invalid. An error in a row is reported in that row instead.
+        - `FAILED_PRECONDITION`: a bank keeps its own ledger.
         - `UNAVAILABLE`: a bank is unavailable.
+        """
+
+    @abc.abstractmethod
+    def PreviewLargeBatch(
+        self,
+        request_iterator: _MaybeAsyncIterator[interbank.v1.funding_pb2.PreviewLargeBatchRequest],
+        context: _ServicerContext,
+    ) -> typing.Union[collections.abc.Iterator[interbank.v1.funding_pb2.PreviewLargeBatchResponse], collections.abc.AsyncIterator[interbank.v1.funding_pb2.PreviewLargeBatchResponse]]:
+        """Like `PreviewBatch`, for a batch of any size. Send the batch in parts, and then close the stream of requests.
+        The responses are the parts of the preview.
         """
 
     @abc.abstractmethod
@@ -145,12 +199,15 @@ class FundingServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.funding_pb2.RunBatchRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.funding_pb2.RunBatchResponse, collections.abc.Awaitable[interbank.v1.funding_pb2.RunBatchResponse]]:
-        """Orders every row of a batch that has not been committed yet.
+        """Orders every row of a batch that has not been committed yet. Include an account's committed rows too, because
+        a row without a row ID is recognized only by its account and amount. Balances are not checked in advance, so a
+        bank may decline some rows.
 
         Errors:
 
         - `INVALID_ARGUMENT`: a field or a row is invalid. No money was moved.
-        - `FAILED_PRECONDITION`: the batch is waiting for a second operator (see `ProposalService`).
+        - `FAILED_PRECONDITION`: the batch is waiting for a second operator (see `ProposalService`), or a row
+          contradicts what has been committed. No money was moved.
         - `UNAVAILABLE`: some rows are left because a bank is unavailable. Repeat the request.
         """
 

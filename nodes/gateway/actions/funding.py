@@ -11,13 +11,14 @@ from functools import partial
 from msgspec.structs import replace
 
 from nodes.core.coordinator import Decided, IdempotencyConflict, RecordConflict
-from nodes.core.funding import Row
+from nodes.core.funding import Batch, Row
 from nodes.core.models import BY_OPERATOR, Decision, Kind, Transaction
 from nodes.gateway.actions.submitter import Submitter
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.codecs.funding import parse_row
 from nodes.gateway.codecs.payments import rejection_error
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.queries.batches import match_batch, refuse_contradictions
 from nodes.gateway.queries.funding import Series, load_series, read_series
 from nodes.rpc.errors import RETRY_AFTER_S, RpcError, Unavailable
 
@@ -56,15 +57,46 @@ class Funder:
                 elif decision := await self._attempt(series[row_id], orders[row_id]):
                     decided[row_id] = decision
 
-        await self._load(list(series.values()))
+        await self._require_records()
+        await read_series(self._engine, series.values())
         await _run_all([partial(complete, row_id) for row_id in series])
         return [decided[row.row_id] for row in rows]
 
-    async def _load(self, series: Sequence[Series]) -> None:
-        """Load the series. Raises `RpcError` if one of them may have a commit that is not on record."""
+    async def run(self, batch: Batch, actor: str) -> None:
+        """Order the rows of a batch that are left, and record their progress in the batch. Raises as `order` does.
+
+        A row that a concurrent run has contradicted gets an error.
+        """
+        await self._require_records()
+        series = await match_batch(self._engine, batch)
+        refuse_contradictions(batch)
+        orders = {
+            progress.row: parse_row(batch.kind, progress.row, self._currency, actor) for progress in batch.rows
+        }
+
+        # An account's rows are ordered one at a time, so that concurrent runs use the same IDs.
+        async def complete(account: str) -> None:
+            rows = batch.by_account[account]
+            untried = dict(enumerate(rows))
+            while not any(progress.error for progress in rows):
+                for index, progress in list(untried.items()):
+                    if progress.is_left:
+                        if not await self._attempt(series[account], orders[progress.row]):
+                            break
+                        del untried[index]
+                else:
+                    return
+                batch.match(account, series[account].attempts(), {})
+
+        if batch.row_ids:
+            await self.order(batch.kind, [progress.row for progress in batch.rows if progress.is_left], actor)
+        else:
+            await _run_all([partial(complete, account) for account in batch.by_account])
+        await match_batch(self._engine, batch)
+
+    async def _require_records(self) -> None:
         if await self._engine.read(_may_lack_records):
             raise Unavailable("the gateway's records may be incomplete", retry_after_s=RETRY_AFTER_S)
-        await read_series(self._engine, series)
 
     async def _attempt(self, series: Series, order: Transaction) -> Decision | None:
         """Order a row under the next ID. If somebody else has used that ID, reload the series and return None."""

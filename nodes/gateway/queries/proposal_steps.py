@@ -5,10 +5,14 @@ Nothing about progress is stored, so the answer is also right after a crash.
 
 from google.protobuf.message import Message
 
+from interbank.v1.funding_pb2 import RunBatchRequest
 from interbank.v1.proposal_pb2 import ProposalStep
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.queries.batches import list_batch_steps
 
 
 async def list_steps(request: Message, engine: PaymentEngine) -> list[ProposalStep]:
     """Return the steps of a request. A request that has only one effect has none."""
+    if isinstance(request, RunBatchRequest):
+        return await list_batch_steps(request, engine)
     return []

@@ -259,6 +259,11 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
         for kind, name in ((CLIENT, "shell"), (BANK, "HDFC"))
     ),
     *(
+        (f"{name} calls {rpc}", call(f"FundingService/{rpc}", kind, name), CODE.PERMISSION_DENIED)
+        for rpc in ("PreviewBatch", "RunBatch")
+        for kind, name in ((CLIENT, "shell"), (BANK, "HDFC"))
+    ),
+    *(
         (f"{name} calls {rpc}", call(f"SettlementService/{rpc}", kind, name), CODE.PERMISSION_DENIED)
         for rpc in ("ListWindows", "GetWindow", "ListWindowAccounts", "CloseWindow", "SettleWindow")
         for kind, name in ((CLIENT, "shell"), (BANK, "HDFC"))

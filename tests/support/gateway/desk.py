@@ -17,6 +17,7 @@ from nodes.core.roles import Role
 from nodes.gateway.auth.second_approver import ApprovalGate
 from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.api_keys import ApiKeyService
+from nodes.gateway.services.funding import FundingService
 from nodes.gateway.services.operator import OperatorService
 from nodes.gateway.services.proposals import AwaitingApproval, ProposalService
 from nodes.gateway.services.settlement import SettlementService
@@ -68,6 +69,7 @@ class Desk:
             self.proposals,
             gateway.admin,
             AccountService(gateway.engine, gateway.submitter),
+            FundingService(gateway.engine, gateway.submitter, "INR"),
             ApiKeyService(gateway.engine, gateway.access),
             SettlementService(gateway.engine, gateway.audit, gateway.submitter),
             OperatorService(gateway.engine, gateway.audit),

@@ -15,6 +15,8 @@ OPENING_MINOR = 1000
 class LedgerConnection(FakeConnection):
     """A bank at which alice and bob begin with `OPENING_MINOR`. It votes at once, unless it `is_silent`."""
 
+    ceiling_room_minor = 2**63 - 1
+
     def __init__(self, name, folder):
         super().__init__(name)
         store = run_without_loop(database_at(folder / f"{name}.db").open_bank(name))
@@ -56,6 +58,14 @@ class LedgerConnection(FakeConnection):
     def gains(self):
         """Return how much alice and bob have gained."""
         return [found.posted - OPENING_MINOR for found in sorted(self._accounts(), key=lambda found: found.name)]
+
+    async def get_balances(self, user):
+        page = await self.list_balances("", 10)
+        return bank_pb2.GetBalancesResponse(
+            balances=[balance for balance in page.balances if balance.account == f"{user}@{self.name}"],
+            has_own_ledger=self.has_own_ledger,
+            ceiling_room_minor=self.ceiling_room_minor,
+        )
 
     async def list_balances(self, after, limit):
         self.balances = [

@@ -1,66 +1,95 @@
-"""Deposits and withdrawals from a file, against a real coordinator and real ledgers."""
+"""Deposits and withdrawals from a file, against the gateway's service and real ledgers."""
 
 import json
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from types import SimpleNamespace
 
 import pytest
+from anyio.from_thread import start_blocking_portal
 from click.testing import CliRunner
 from tenacity import stop_after_attempt
 
-from interbank import IdempotencyConflict, NotStarted, OutcomeUnknown, retry
-from interbank.blocking import run_without_loop
+from interbank import FailedPrecondition, IdempotencyConflict, NotStarted, OutcomeUnknown, retry
+from interbank.connection import REQUEST_BYTES_MAX
 from interbank.errors import RETRY_ADVICE
 from interbank.names import payment_id_from_key
 from interbank.payment_files import file_payment_id
-from interbank.v1 import account_pb2 as pb
-from interbank.v1.operator_pb2 import BankStatus
-from nodes.core.coordinator import Decided
-from nodes.core.models import BY_OPERATOR
-from nodes.gateway.codecs.operator import parse_change
-from nodes.gateway.codecs.payments import payment_to_proto
-from orchestrator.admin import client, funding_file
+from interbank.v1 import funding_pb2 as pb
+from nodes.gateway.services.accounts import AccountService
+from nodes.gateway.services.funding import FundingService
+from nodes.rpc import errors
+from nodes.rpc.context import set_caller
+from nodes.storage import database_at
+from orchestrator.admin import client
 from orchestrator.cli.accounts import account, payment_refund
-from tests.support.in_process_cluster import OPENING_MINOR, InProcessCluster
+from tests.support.gateway.administered import Administered
+from tests.support.gateway.engine import OPERATOR
+from tests.support.gateway.funding import OPENING_MINOR, start_with_banks
 
 CONFIG = "currency: INR\ngateway: {address: localhost:1000}\n"
-CONFIG += "banks: {HDFC: {address: localhost:1001}, SBI: {address: localhost:1002}}\n"
+CONFIG += "banks: {HDFC: {address: localhost:1001}, ICICI: {address: localhost:1002}}\n"
 
 
 class Operator:
-    """Runs the commands, and stands in for their connection. Only ``thread`` uses the databases."""
+    """Runs the commands, and stands in for their connection. The gateway runs in the thread of ``portal``."""
 
-    def __init__(self, folder, thread):
-        self.folder, self.call = folder, lambda function: thread.submit(function).result()
-        self.cluster = self.call(lambda: InProcessCluster(folder))
-        self.found, self.unavailable, self.loses_responses = {}, "", False
-        self.statuses = {"HDFC": BankStatus(), "SBI": BankStatus(own_ledger={})}
+    def __init__(self, folder, portal):
+        self.folder, self.portal = folder, portal
+        self.before_run = lambda: None
+
+    async def start(self):
+        self.gateway = Administered(await database_at(self.folder / "gateway.db").open_gateway())
+        self.banks = await start_with_banks(self.gateway, self.folder)
+        self.hdfc = self.banks["HDFC"]
+        self._funding = FundingService(self.gateway.engine, self.gateway.submitter, "INR")
+        self._accounts = AccountService(self.gateway.engine, self.gateway.submitter)
+
+    async def stop(self):
+        await self.gateway.close()
+        for store in self.gateway.store, *(bank.state.store for bank in self.banks.values()):
+            await store.close()
+
+    def _call(self, method, *requests):
+        async def call():
+            set_caller(OPERATOR)
+            return await method(*requests, None)
+
+        assert all(request.ByteSize() <= REQUEST_BYTES_MAX for request in requests)
+        try:
+            return self.portal.call(call)
+        except errors.Unavailable as error:
+            raise NotStarted(error.message, error.retry_after_s) from None
+        except errors.FailedPrecondition as error:
+            raise (FailedPrecondition if "ledger" in error.message else IdempotencyConflict)(
+                error.message
+            ) from None
 
     def change_account(self, request):
-        answer = self.call(lambda: self.cluster.submit(parse_change(request), unavailable=self.unavailable))
-        if not isinstance(answer, Decided):
-            raise IdempotencyConflict("differs")
-        payment = self.found[request.payment_id] = payment_to_proto(answer.decision, BY_OPERATOR)
-        if self.loses_responses:
-            raise RuntimeError("killed")
-        return pb.ChangeAccountResponse(payment=payment, replayed=answer.replayed)
+        return self._call(self._accounts.ChangeAccount, request)
 
-    def search_payments(self, kind=None, payment_id=None, **_):
-        matches = [each for each in self.found.values() if each.kind == kind or each.payment_id == payment_id]
-        return [SimpleNamespace(payment=payment, initiator=BY_OPERATOR) for payment in matches]
+    def preview_batch(self, parts):
+        async def collect(*arguments):
+            async def send():
+                for request in arguments[:-1]:
+                    yield request
 
-    def list_accounts(self, bank):
-        listed, store = pb.ListAccountsResponse(), self.cluster.banks[bank].store
-        for found in self.call(lambda: run_without_loop(store.load_accounts({"alice", "bob"}))):
-            sums = {"posted_minor": found.posted, "available_minor": found.available}
-            listed.accounts.add(account=f"{found.name}@{bank}", status=found.status, **sums)
-        return listed
+            preview = pb.PreviewLargeBatchResponse()
+            async for response in self._funding.PreviewLargeBatch(send(), None):
+                preview.MergeFrom(response)
+            return preview
+
+        return self._call(collect, *(pb.PreviewLargeBatchRequest(batch=part) for part in parts))
+
+    def run_batch(self, request):
+        interfere, self.before_run = self.before_run, lambda: None
+        interfere()
+        return self._call(self._funding.RunBatch, request)
 
     def gains(self):
         """Return how much alice and bob have gained at HDFC."""
-        balances = sorted(self.list_accounts("HDFC").accounts, key=lambda balance: balance.account)
-        return [balance.posted_minor - OPENING_MINOR for balance in balances]
+        return self.portal.call(self.hdfc.gains)
+
+    def decline_deposits(self, is_declining=True):
+        self.hdfc.state.participant.ceiling_minor = 0 if is_declining else None
 
     def invoke(self, *arguments, answer=""):
         options = ["--reason", "why", "--by", "eve", "-o", "json", "-f", str(self.folder / "cluster.yaml")]
@@ -74,12 +103,13 @@ class Operator:
 @pytest.fixture
 def operator(tmp_path, monkeypatch):
     (tmp_path / "cluster.yaml").write_text(CONFIG)
-    with ThreadPoolExecutor(1) as thread:
-        operator = Operator(tmp_path, thread)
+    monkeypatch.setattr("nodes.gateway.codecs.admin.validate_password_hash", lambda _: None)
+    with start_blocking_portal() as portal:
+        operator = Operator(tmp_path, portal)
+        portal.call(operator.start)
         monkeypatch.setattr(client, "connect_gateway", lambda _: nullcontext(operator))
-        monkeypatch.setattr(funding_file, "query_banks", lambda *_: (operator.statuses, {}))
         yield operator
-        operator.call(operator.cluster.stop)
+        portal.call(operator.stop)
 
 
 def test_a_german_file_is_paid_once_for_each_key_and_only_after_confirmation(operator):
@@ -92,11 +122,8 @@ def test_a_german_file_is_paid_once_for_each_key_and_only_after_confirmation(ope
         assert operator.gains() == [120_050 * times, 50 * times]
 
 
-def test_a_reordered_and_corrected_file_completes_an_interrupted_run(operator):
-    operator.loses_responses = True
-    assert operator.run("alice@HDFC;1", "alice@HDFC;9", "alice@HDFC;1").exit_code
-    assert operator.gains() == [100, 0]
-    operator.loses_responses = False
+def test_a_reordered_and_corrected_file_completes_what_an_earlier_run_left(operator):
+    operator.run("alice@HDFC;1")
     assert operator.run("bob@HDFC;3", "alice@HDFC;2", "alice@HDFC;1", "alice@HDFC;1,00").exit_code == 0
     assert operator.gains() == [400, 300]
 
@@ -109,14 +136,30 @@ def test_a_changed_amount_of_a_completed_row_is_an_error_and_a_changed_account_g
     assert "alice@HDFC" in warning
 
 
-def test_a_declined_row_is_tried_again_and_a_run_that_missed_another_pays_nothing_twice(operator):
-    operator.unavailable = "HDFC"
-    assert operator.run("alice@HDFC;1").exit_code == 3
-    operator.unavailable = ""
+def test_a_declined_row_is_tried_again(operator):
+    operator.decline_deposits()
+    result = operator.run("alice@HDFC;1", options=["--yes"])
+    declined = [{"line": 2, "account": "alice@HDFC", "reason": "balance_limit_exceeded"}]
+    assert (result.exit_code, json.loads(result.stdout)["declined"]) == (3, declined)
+    operator.decline_deposits(False)
     for _ in range(2):
         assert (operator.run("alice@HDFC;1").exit_code, operator.gains()) == (0, [100, 0])
-        operator.found.clear()
-    assert (operator.run("alice@HDFC;2").exit_code, operator.gains()) == (1, [100, 0])
+
+
+@pytest.mark.parametrize(("amount", "exit_code"), [(1, 0), (2, 1)])
+def test_a_run_whose_preview_missed_another_run_pays_nothing_twice(operator, amount, exit_code):
+    operator.before_run = lambda: operator.run("alice@HDFC;1")
+    assert (operator.run(f"alice@HDFC;{amount}").exit_code, operator.gains()) == (exit_code, [100, 0])
+
+
+def test_a_file_that_exceeds_a_request_is_checked_as_a_whole_and_paid_once(operator):
+    rows = [f"{user}@{bank};0,01;{'x' * 140}" for user in ("alice", "bob") for bank in operator.banks] * 250
+    operator.hdfc.ceiling_room_minor = 499
+    assert "ceiling" in str(operator.run(*rows, header="account;amount;reason").exception)
+    operator.hdfc.ceiling_room_minor = 500
+    for _ in range(2):
+        assert (operator.run(*rows, header="account;amount;reason").exit_code, operator.gains()) == (0, [250, 250])
+    assert "line 2" in str(operator.run(*rows[:1] * 1000, header="account;amount;reason", key="june").exception)
 
 
 def test_a_freeze_under_the_id_of_a_row_does_not_block_the_batch(operator):
@@ -135,7 +178,7 @@ def test_a_whole_balance_is_paid_out_once_and_an_empty_account_is_skipped(operat
 
 
 def test_the_remaining_deposits_must_fit_under_the_ceiling_together(operator):
-    operator.statuses["HDFC"] = BankStatus(ceiling_room_minor=200)
+    operator.hdfc.ceiling_room_minor = 200
     assert "ceiling" in str(operator.run("alice@HDFC;2", "bob@HDFC;2").exception)
     assert operator.gains() == [0, 0]
     operator.run("alice@HDFC;2")
@@ -166,7 +209,10 @@ def test_a_file_with_any_error_moves_no_money(operator):
         assert "line" in error("alice@HDFC;1;USD", header=header), header
     for row in ("bob@HDFC,12,50", "bob@HDFC,1," + "x" * 141):
         assert "line 3" in error("alice@HDFC,1,", row, header="account,amount,reason"), row
-    assert "SBI" in error("alice@HDFC;1", "bob@SBI;1")
+    operator.banks["ICICI"].has_own_ledger = True
+    assert "no money was moved, because ICICI has" in error("alice@HDFC;1", "bob@ICICI;1")
+    operator.banks["ICICI"].error = ConnectionError()
+    assert "no money was moved, because ICICI is" in error("alice@HDFC;1", "bob@ICICI;1")
     operator.invoke("freeze", "bob@HDFC")
     assert "line 3" in error("alice@HDFC;1", "bob@HDFC;1")
     assert operator.gains() == [0, 0]
@@ -217,18 +263,16 @@ def test_a_row_with_an_id_is_credited_once_in_all_batches(operator, key):
     [("R1;alice@HDFC;2", "deposit"), ("R1;bob@HDFC;1", "deposit"), ("R1;alice@HDFC;1", "withdraw")],
 )
 def test_an_id_cannot_be_used_for_another_transaction_even_by_a_run_that_missed_it(operator, row, verb):
-    operator.run("R1;alice@HDFC;1", **WITH_IDS)
-    assert "line 3" in str(operator.run("R2;bob@HDFC;5", row, **WITH_IDS, verb=verb, key="june").exception)
-    search = operator.search_payments
-    operator.search_payments = lambda kind=None, **fields: [] if kind else search(**fields)
+    operator.before_run = lambda: operator.run("R1;alice@HDFC;1", **WITH_IDS)
     assert operator.run(row, **WITH_IDS, verb=verb, key="june").exit_code == 1
+    assert "line 3" in str(operator.run("R2;bob@HDFC;5", row, **WITH_IDS, verb=verb, key="june").exception)
     assert operator.gains() == [100, 0]
 
 
 def test_a_declined_row_keeps_its_id_free_for_a_correction(operator):
-    operator.unavailable = "HDFC"
+    operator.decline_deposits()
     assert operator.run("R1;alice@HDFC;1", **WITH_IDS).exit_code == 3
-    operator.unavailable = ""
+    operator.decline_deposits(False)
     for key in ("june", "july"):
         assert (operator.run("R1;bob@HDFC;2", **WITH_IDS, key=key).exit_code, operator.gains()) == (0, [0, 200])
 
@@ -256,7 +300,7 @@ def test_a_whole_balance_with_an_id_is_paid_out_once(operator):
 
 
 def test_the_plan_says_that_a_ceiling_cannot_be_checked(operator):
-    del operator.statuses["HDFC"]
+    operator.hdfc.ceiling_room_minor = None
     assert "ceiling of HDFC" in operator.run("alice@HDFC;1", answer="n\n").stderr
 
 
@@ -267,7 +311,7 @@ def test_a_failure_says_either_not_started_or_unknown(operator, monkeypatch, com
         raise lost.pop() if lost else NotStarted(f"HDFC is unavailable{RETRY_ADVICE}")
 
     lost = [OutcomeUnknown("no response")] * is_first_lost
-    operator.change_account = operator.reverse_payment = fail
+    operator.change_account = operator.reverse_payment = operator.run_batch = fail
     monkeypatch.setattr(retry, "stop_before_delay", lambda _: stop_after_attempt(2))
     if command == "reversal":
         options = ["--reason", "why", "-f", str(operator.folder / "cluster.yaml")]

@@ -303,8 +303,8 @@ async def test_only_an_apply_that_says_so_turns_the_setting_off_which_cancels_th
 
 # -- what the approver reads ----------------------------------------------------
 
-WITHOUT_EFFECT = {"actor", "operator_password", "idempotency_key", "is_pending"}
-"""The gateway replaces the actor, drops the password, and only compares the key. It ignores the last."""
+WITHOUT_EFFECT = {"actor", "operator_password", "idempotency_key", "is_pending", "line"}
+"""The gateway replaces the actor, drops the password, and only compares the key. It ignores the rest."""
 REFUSED = object()
 MISMATCHED = {
     "ReversePayment": {"original_id": str(uuid4())},
@@ -343,6 +343,23 @@ EXAMPLES = {
             "amount_minor": 50_001,
             "currency": "USD",
             "memo": "another",
+        },
+    ),
+    "RunBatch": (
+        {
+            "batch": {
+                "kind": DEPOSIT["kind"],
+                "key": "may",
+                "rows": [{"account": "bob@HDFC", "amount_minor": 5, "reason": "why"}],
+            }
+        },
+        {
+            "batch.kind": TRANSACTION_KIND_WITHDRAWAL,
+            "batch.key": "june",
+            "batch.rows.account": "bob@ICICI",
+            "batch.rows.amount_minor": 6,
+            "batch.rows.reason": "another",
+            "batch.rows.row_id": "r1",
         },
     ),
     "AddUser": (

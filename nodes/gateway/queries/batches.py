@@ -1,0 +1,200 @@
+"""Gathers the records and balances for the rules in `nodes.core.funding`, and describes a proposed batch."""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator, Collection
+from functools import partial
+
+from interbank.sanitize import quote
+from interbank.v1 import proposal_pb2
+from interbank.v1.funding_pb2 import RunBatchRequest
+from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE
+from nodes.core.funding import Batch, Funds, Progress, account_of, shorten
+from nodes.core.models import Decision, Kind
+from nodes.gateway.banks.connection import BankConnection
+from nodes.gateway.batch import ReadState
+from nodes.gateway.codecs.funding import parse_batch, parse_run
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.queries.funding import Series, has_row_id, read_series
+from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, Unavailable, idempotency_conflict
+from nodes.storage.search import terms
+from nodes.storage.search.reader import Found, search
+
+_PAGE = 500
+_BALANCES_PAGE = 1000
+
+
+async def match_batch(engine: PaymentEngine, batch: Batch) -> dict[str, Series]:
+    """Record in a batch what has become of its rows, and return the series of each account."""
+    accounts, by_account = list(batch.by_account), dict[str, Series]()
+    for start in range(0, len(accounts), _PAGE):
+        page = {
+            account: Series.of_account(account, batch.kind, batch.key)
+            for account in accounts[start : start + _PAGE]
+        }
+        row_ids = (progress.row.row_id for account in page for progress in batch.by_account[account])
+        by_row_id = {row_id: Series.of_row_id(row_id) for row_id in row_ids if row_id}
+        await read_series(engine, [*page.values(), *by_row_id.values()])
+        outcomes = {row_id: outcome for row_id, series in by_row_id.items() if (outcome := series.outcome())}
+        for account, series in page.items():
+            batch.match(account, series.attempts(), outcomes)
+        by_account |= page
+    return by_account
+
+
+def refuse_contradictions(batch: Batch) -> None:
+    """Raise `FailedPrecondition` if `match_batch` has found a row that contradicts a committed transaction."""
+    if error := next((progress.error for progress in batch.rows if progress.error), ""):
+        raise idempotency_conflict("batch.rows", error)
+
+
+async def preview_batch(engine: PaymentEngine, batch: Batch) -> None:
+    """Like `match_batch`, and also check that the banks would accept the rows. Raises `RpcError`."""
+    funds, rooms_minor = await _read_banks(engine, batch)
+    await match_batch(engine, batch)
+    lookalikes, removed = set[tuple[str, int, str]](), defaultdict[str, list[Decision]](list)
+    # No key leads to the accounts that were removed from the file, or to the row IDs that it has lost.
+    async for decision in _scan_committed(engine, batch.kind):
+        transaction = decision.transaction
+        if (account := account_of(transaction)) in batch.by_account:
+            if has_row_id(transaction.payment_id):
+                lookalikes.add((account, transaction.amount_minor, transaction.memo))
+        elif transaction.payment_id.startswith(Series.of_account(account, batch.kind, batch.key).prefix):
+            removed[account].append(decision)
+    for account, decisions in removed.items():
+        batch.match(account, decisions[::-1], {})
+    for number, account in enumerate(batch.by_account, 1):
+        batch.check(account, funds.get(account), lookalikes)
+        if not number % _PAGE:
+            await asyncio.sleep(0)  # Let payments continue.
+    for bank, room_minor in rooms_minor.items():
+        batch.check_ceiling(bank, room_minor)
+
+
+async def _scan_committed(engine: PaymentEngine, kind: Kind) -> AsyncIterator[Decision]:
+    """Yield the committed transactions of one kind, newest first. The search index skips all other decisions."""
+    query = terms.Query(
+        (terms.by_bank(""),),
+        terms.categories_where(lambda category: category.kind is kind and category.is_committed),
+    )
+
+    async def read(sequences: range, state: ReadState) -> Found:
+        return await search(state.store, query, range(min(sequences.start, state.last_sequence), 0, -1), _PAGE)
+
+    rest = range(2**63 - 1, 0, -1)
+    while rest:
+        found, rest = await engine.read(partial(read, rest))
+        for decision in found:
+            if decision.is_committed and decision.transaction.kind is kind:
+                yield decision
+
+
+async def _read_banks(engine: PaymentEngine, batch: Batch) -> tuple[dict[str, Funds], dict[str, int]]:
+    """Return the funds of the batch's accounts and, for deposits, the room under each bank's ceiling."""
+    users, funds, rooms_minor = defaultdict[str, list[str]](list), dict[str, Funds](), dict[str, int]()
+    for account in batch.by_account:
+        user, _, bank = account.partition("@")
+        users[bank].append(user)
+    for bank in sorted(users.keys() & {*engine.banks.connections, *engine.banks.unregistered()}):
+        try:
+            connection = engine.banks.connections[bank]
+            facts = await connection.get_balances(users[bank][0])
+            if facts.has_own_ledger:
+                raise FailedPrecondition(f"{bank} has its own ledger: remove its rows, and enter them there")
+            funds |= await _read_funds(connection, users[bank])
+        except (KeyError, ConnectionError):  # A bank has no connection until it has registered.
+            raise Unavailable(f"{bank} is unavailable", retry_after_s=RETRY_AFTER_S) from None
+        if batch.kind is Kind.DEPOSIT and facts.HasField("ceiling_room_minor"):
+            rooms_minor[bank] = facts.ceiling_room_minor
+        elif batch.kind is Kind.DEPOSIT:
+            batch.warnings.append(f"the ceiling of {bank} cannot be checked, so it may decline some rows")
+    return funds, rooms_minor
+
+
+async def _read_funds(connection: BankConnection, users: Collection[str]) -> dict[str, Funds]:
+    """Return the funds of at least these users, reading only the pages of accounts that contain one of them."""
+    funds, read_until = {}, ""
+    for user in sorted(users):
+        if user <= read_until:
+            continue
+        own = (await connection.get_balances(user)).balances
+        following = (await connection.list_balances(user, _BALANCES_PAGE)).balances
+        for balance in (*own, *following):
+            is_active = balance.status == ACCOUNT_STATUS_ACTIVE
+            funds[balance.account] = Funds(is_active, balance.posted_minor, balance.available_minor)
+        if len(following) < _BALANCES_PAGE:
+            break
+        read_until = following[-1].account.partition("@")[0]
+    return funds
+
+
+async def read_owner_names(engine: PaymentEngine, accounts: Collection[str]) -> dict[str, str]:
+    """Return the merchant name, or else the display name, of the owner of each account that has either."""
+
+    async def read(users: list[str], state: ReadState) -> dict[str, str]:
+        registry = state.store.registry
+        merchants = {
+            name: user.merchant.name for name, user in (await registry.load_users(users)).items() if user.merchant
+        }
+        return await registry.load_display_names(users) | merchants
+
+    owners = {account: account.partition("@")[0] for account in accounts}
+    users, names = sorted(set(owners.values())), dict[str, str]()
+    for start in range(0, len(users), _PAGE):
+        names |= await engine.read(partial(read, users[start : start + _PAGE]))
+    return {account: names[user] for account, user in owners.items() if user in names}
+
+
+async def describe_batch(
+    request: RunBatchRequest, engine: PaymentEngine, currency: str
+) -> tuple[str, list[tuple[str, str]]]:
+    """Return the title and the details of a proposed batch. Raises `RpcError` if the batch would be refused."""
+    batch = parse_run(request, currency)
+    await match_batch(engine, batch)
+    refuse_contradictions(batch)
+    rows = [progress.row for progress in batch.rows]
+    total, largest = (
+        batch.money(sum(row.amount_minor for row in rows)),
+        max(rows, key=lambda row: row.amount_minor),
+    )
+    accounts = f"{len(batch.by_account):,} accounts" if len(batch.by_account) > 1 else largest.account
+    details = [
+        ("Batch", quote(request.batch.key)),
+        ("Deposits" if batch.kind is Kind.DEPOSIT else "Withdrawals", f"{len(rows):,}"),
+        ("Total", total),
+        ("Largest", f"{batch.money(largest.amount_minor)} for {largest.account}"),
+    ]
+    if done_minor := sum(progress.row.amount_minor for progress in batch.rows if progress.is_done):
+        details.append(("Completed earlier", f"{batch.money(done_minor)}, which is not moved again"))
+    scope = "whichever batches contain it" if batch.row_ids else "however often this batch is repeated"
+    details.append(("Effect", f"Each row moves its money once, {scope}."))
+    details.append(("Reason", shorten(list(dict.fromkeys(row.reason for row in rows)))))
+    title = f"Deposit {total} into" if batch.kind is Kind.DEPOSIT else f"Withdraw {total} from"
+    return f"{title} {accounts}", details
+
+
+async def list_batch_steps(request: RunBatchRequest, engine: PaymentEngine) -> list[proposal_pb2.ProposalStep]:
+    """Return one step for each row of a proposed batch, in the same order."""
+    batch = parse_batch(request.batch, currency="")  # Only the checks of a preview need the currency.
+    await match_batch(engine, batch)
+    names = await read_owner_names(engine, batch.by_account)
+
+    def to_step(progress: Progress) -> proposal_pb2.ProposalStep:
+        row, state, note = progress.row, proposal_pb2.STEP_STATE_LEFT, progress.error or progress.row.reason
+        if progress.is_done:
+            state = proposal_pb2.STEP_STATE_DONE
+        elif progress.decision and not progress.error:
+            state, note = (
+                proposal_pb2.STEP_STATE_DECLINED,
+                progress.decision.reason.name.capitalize().replace("_", " "),
+            )
+        return proposal_pb2.ProposalStep(
+            action=batch.kind.name.capitalize(),
+            account=row.account,
+            name=names.get(row.account, ""),
+            amount_minor=row.amount_minor,
+            note=note,
+            state=state,
+        )
+
+    return [to_step(progress) for progress in batch.rows]
