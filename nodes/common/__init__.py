@@ -10,5 +10,6 @@ failpoints      named places at which a test can crash or stall a process
 payment_triggers  failpoint triggers that select one payment
 outgoing_http   requests to servers that may be hostile, through any `outgoing_proxy`
 waiting         waits that continue while there is progress
+funding_file    a file of deposits or withdrawals, which like other `csv_files` comes from a spreadsheet
 platform        all code that depends on the operating system
 """

@@ -74,7 +74,7 @@ def read_funding_file(
                 _check_row_id(row_id, line, first_lines)
             account, memo = normalize_account(values["account"]), parse_reason(values.get("reason") or reason)
             file.rows.append(
-                FundingRow(line=line, account=account, amount_minor=amount_minor, reason=memo, row_id=row_id)
+                FundingRow(line=line, account=account, amount_minor=amount_minor, reason=memo, row_id=row_id or "")
             )
         except ValueError as error:
             file.errors.append((line, str(error)))

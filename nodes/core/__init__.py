@@ -27,6 +27,7 @@ The glossary in docs/reference/glossary.md defines the terms. The main modules a
     heuristic         an operator's manual decision on an attempt that is stuck in doubt
     hash_chain        tamper evidence for each node's records
     settlement        settlement windows, and net positions between banks
+    funding           what a batch of deposits or withdrawals still has to order
     registry          users and admitted banks
     user_plan         what `cluster up` and `cluster apply` take from users.json
     merchants         validation of a merchant's display name and web origins

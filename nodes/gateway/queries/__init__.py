@@ -11,5 +11,6 @@ tills          builds what a till may see of its stall
 figures        totals the whole cluster's last 30 days
 people         finds users by name
 payees         tells a payer who owns an account
+funding        finds the attempts at a row of deposits or withdrawals, from which `batches` derives a preview
 proposal_text  describes a proposed change for the second approver
 """

@@ -45,6 +45,7 @@ from interbank.v1 import (
     customer_pb2_grpc,
     feed_pb2_grpc,
     file_pb2_grpc,
+    funding_pb2_grpc,
     oidc_pb2_grpc,
     operator_pb2_grpc,
     passkey_pb2_grpc,
@@ -91,6 +92,7 @@ from nodes.gateway.services.checkout import CheckoutService
 from nodes.gateway.services.customers import CustomerService
 from nodes.gateway.services.feed import FeedService
 from nodes.gateway.services.files import FileService
+from nodes.gateway.services.funding import FundingService
 from nodes.gateway.services.oidc import OidcService
 from nodes.gateway.services.operator import OperatorService
 from nodes.gateway.services.passkeys import PasskeyService
@@ -163,6 +165,7 @@ SERVICES = {
     "gateway": [
         "interbank.v1.PaymentService",
         "interbank.v1.AccountService",
+        "interbank.v1.FundingService",
         "interbank.v1.AdminService",
         "interbank.v1.ApiKeyService",
         "interbank.v1.ApiKeyAdminService",
@@ -590,6 +593,8 @@ class FuzzCluster:
         checkout_pb2_grpc.add_CheckoutServiceServicer_to_server(checkout, services)
         accounts = AccountService(self.gateway, submitter)
         account_pb2_grpc.add_AccountServiceServicer_to_server(accounts, services)
+        funding = FundingService(self.gateway, submitter, "INR")
+        funding_pb2_grpc.add_FundingServiceServicer_to_server(funding, services)
         admin_pb2_grpc.add_AdminServiceServicer_to_server(
             AdminService(self.gateway, audit_log, self.access, submitter), services
         )

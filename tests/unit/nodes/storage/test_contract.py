@@ -338,6 +338,15 @@ async def test_two_users_may_use_the_same_payment_id(gateway):
     assert set(await gateway.store.decisions_of(ID)) == {mine, theirs}
 
 
+async def test_the_ranges_of_payment_ids_include_both_ends(gateway):
+    ids = [(n * 100).to_bytes(16) for n in range(1, 7)]
+    written = [replace(decision(1, payment_id=payment_id), sequence=n) for n, payment_id in enumerate(ids, 1)]
+    await commit_gateway(gateway.store, written)
+    found = await gateway.store.decisions_between([(ids[4], ids[4]), (ids[1], ids[2])])
+    assert sorted(decision.sequence for decision in found) == [2, 3, 5]
+    assert await gateway.store.decisions_between([]) == []
+
+
 @pytest.mark.parametrize("count", [1, 3, 4, 17, 75, 1100])
 async def test_any_number_of_decisions_is_found_whatever_the_order_of_their_ids(gateway, count):
     written = [replace(decision(1, payment_id=(9999 - n).to_bytes(16)), sequence=n + 1) for n in range(count)]

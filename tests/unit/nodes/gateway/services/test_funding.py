@@ -9,6 +9,7 @@ from interbank.v1 import proposal_pb2
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, TRANSACTION_KIND_DEPOSIT, TRANSACTION_KIND_FREEZE
 from nodes.gateway.queries.proposal_steps import list_steps
 from nodes.rpc.errors import InvalidArgument
+from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.engine import OPERATOR, settle
 from tests.support.gateway.funding import LedgerConnection
 
