@@ -23,8 +23,8 @@ _METADATA_BYTES_MAX = 16 * 1024
 _FLOW_WINDOW_BYTES_MAX = 1024 * 1024
 
 
-def server_options(max_message_bytes: int) -> list[tuple[str, Any]]:
-    """Return the channel arguments of a server."""
+def server_options(max_message_bytes: int, usual_bytes_max: int | None = None) -> list[tuple[str, Any]]:
+    """Return the channel arguments of a server. Only a few methods accept more than ``usual_bytes_max``."""
     return [
         # Otherwise two servers can share a port without an error, and each gets half of the calls.
         ("grpc.so_reuseport", 0),
@@ -42,7 +42,7 @@ def server_options(max_message_bytes: int) -> list[tuple[str, Any]]:
         # A fixed flow-control window bounds what a stream can send ahead of its reader. A message that exceeds
         # the window needs a second round trip.
         ("grpc.http2.bdp_probe", 0),
-        ("grpc.http2.lookahead_bytes", min(max_message_bytes, _FLOW_WINDOW_BYTES_MAX)),
+        ("grpc.http2.lookahead_bytes", min(usual_bytes_max or max_message_bytes, _FLOW_WINDOW_BYTES_MAX)),
         # Calls that wait for the event loop. gRPC starts cancelling some at the first number, whoever sent them,
         # and thirteen busy connections would reach its default of 1,000.
         ("grpc.server.max_pending_requests", 4096),

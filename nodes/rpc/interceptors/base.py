@@ -40,6 +40,8 @@ class Call:
     """The request of a method that takes a single request, or None if the request cannot be decoded."""
     requests: AsyncIterator[bytes] | None
     """The encoded requests of a method that takes a stream."""
+    request_bytes: int = 0
+    """The encoded size of ``request``, or of the latest request of a stream."""
     request_id: str = ""
     """The request ID. The logging interceptor sets it, and the caller receives it as soon as a stream of requests
     is admitted.
@@ -140,6 +142,7 @@ class _InterceptedHandler(grpc.RpcMethodHandler):  # type: ignore[type-arg]  # g
             is_streaming=self.request_streaming or self.response_streaming,
             request=_try_decode(self._decode, received) if isinstance(received, bytes) else None,
             requests=None if isinstance(received, bytes) else received,
+            request_bytes=len(received) if isinstance(received, bytes) else 0,
         )
         return await self._run(call)
 
@@ -169,7 +172,7 @@ async def _read_requests(
     # Closed explicitly, or gRPC's iterator and its last message would wait for the garbage collector.
     async with aclosing(cast(AsyncGenerator[bytes, None], aiter(requests))) as stream:
         async for encoded in stream:
-            request = require_decoded(_try_decode(decode, encoded))
+            request, call.request_bytes = require_decoded(_try_decode(decode, encoded)), len(encoded)
             for hook in call.request_hooks:
                 hook(request)
             yield request

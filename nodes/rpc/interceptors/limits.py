@@ -48,6 +48,10 @@ class Limits:
     """Methods, as ``/package.Service/Method``, that no limit applies to."""
     queued_methods: frozenset[str] = frozenset()
     """Methods that wait in a bounded queue of their own, and therefore count only towards the rate limit."""
+    request_bytes_max: int | None = None
+    """A limit on the size of each request below the server's ``max_message_bytes``. No identity is exempt."""
+    bulk_services: tuple[str, ...] = ()
+    """The services, as ``/package.Service/``, to which ``request_bytes_max`` does not apply."""
 
 
 class Admission(NamedTuple):
@@ -81,12 +85,15 @@ class LimitsInterceptor(Interceptor):
         """The number of rejections by identity and by the name of the limit in `Limits`."""
         self._exempt_methods = limits.exempt_methods | {WATCH_METHOD}
         self._queued_methods = limits.queued_methods
+        self._request_bytes_max, self._bulk_services = limits.request_bytes_max, limits.bulk_services
         self._concurrency = ConcurrencyLimit("calls", per_identity=limits.max_concurrent_calls)
         self._rate = limits.rate_limit or 0
         self._buckets = LeakyBuckets(clock, leak_rate=self._rate, max_keys=_CLIENTS_TRACKED)
 
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
-        """Admit a client's call if it is within both limits."""
+        """Admit a client's call if it is within the limits."""
+        self._check_size(call)
+        call.for_each_request(lambda _: self._check_size(call))
         key = self.acquire(call)
         if call.method in self._queued_methods:
             self.release(key)
@@ -97,6 +104,11 @@ class LimitsInterceptor(Interceptor):
             return await proceed(call)
         finally:
             self.release(key)
+
+    def _check_size(self, call: Call) -> None:
+        size, limit = call.request_bytes, self._request_bytes_max
+        if limit and size > limit and not call.method.startswith(self._bulk_services):
+            raise ResourceExhausted(f"the message is larger than max ({size} vs. {limit} bytes)")
 
     def acquire(self, call: Call) -> str:
         """Count a call towards both limits, and return the key for `release`. Raises `ResourceExhausted`."""

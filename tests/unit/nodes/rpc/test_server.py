@@ -10,6 +10,7 @@ from interbank.names import PeerKind
 from interbank.tls import dial
 from nodes.common.errors import TransientError
 from nodes.rpc import server
+from nodes.rpc.interceptors.limits import Limits
 from nodes.rpc.server import NodeServer
 from nodes.telemetry.logs import open_event_log
 from tests.support.raw_http2 import END_HEADERS, END_STREAM, HEADERS, ZERO_WINDOW, call_headers, frame, message
@@ -80,6 +81,17 @@ async def test_an_oversized_request_fails_with_resource_exhausted(tmp_path):
             assert (await fails(call)).code() is CODE.RESOURCE_EXHAUSTED
         assert not gateway.payments.callers
         await login(channel)
+
+
+@pytest.mark.parametrize("bulk_services", [(), ("/interbank.v1.PaymentService/",)])
+async def test_only_a_bulk_service_accepts_more_than_the_usual_size(tmp_path, bulk_services):
+    limits = Limits(request_bytes_max=1000, bulk_services=bulk_services)
+    async with StubGateway(tmp_path, limits=limits) as gateway, gateway.channel() as channel:
+        for call in (login(channel, user="x" * 1000), exchange(open_stream(channel), 501)):
+            if bulk_services:
+                await call
+            else:
+                assert (await fails(call)).code() is CODE.RESOURCE_EXHAUSTED
 
 
 async def test_a_proxy_in_the_environment_is_not_used(gateway, monkeypatch):

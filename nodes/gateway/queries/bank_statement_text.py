@@ -1,0 +1,177 @@
+"""Describes a proposed import of a bank statement, or a proposed resolution of a transfer, for the approver.
+
+A description is logged, so payers' names and texts appear only in the steps.
+"""
+
+from collections.abc import Sequence
+
+from interbank.money import format_money
+from interbank.names import split_account
+from interbank.v1 import bank_statement_pb2 as pb
+from interbank.v1 import proposal_pb2
+from interbank.v1.proposal_pb2 import ProposalStep
+from nodes.core.bank_transfers import State
+from nodes.gateway.codecs.admin import check_field, parse_reason
+from nodes.gateway.codecs.bank_statements import shorten
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.queries.bank_statements import (
+    Item,
+    assess,
+    check_resolution,
+    find_item,
+    match_import,
+    read_names,
+)
+from nodes.rpc.errors import FailedPrecondition, InvalidArgument
+
+_Details = list[tuple[str, str]]
+
+_CAUSES = {
+    State.MATCHED: "Not credited yet",
+    State.CREDITED: "Credited",
+    State.UNMATCHED: "No member found",
+    State.DECLINED: "Declined by the bank",
+    State.POSSIBLE_DUPLICATE: "Possible duplicate of a transfer on an earlier statement",
+    State.DISMISSED: "Dismissed earlier",
+    State.DEBIT: "Debit",
+    State.REVERSAL: "Reversal",
+    State.PENDING: "Not booked yet",
+    State.FOREIGN_CURRENCY: "Foreign currency",
+    State.REVERSED: "Taken back by a reversal",
+}
+
+
+async def describe_import(request: pb.ImportStatementRequest, engine: PaymentEngine) -> tuple[str, _Details]:
+    """Return the title and the details of an import. Raises `RpcError`."""
+    (iban, bank, currency, items, missing), due = await match_import(engine, request)
+    message = request.statement
+    for index, (item, entry) in enumerate(zip(items, message.entries, strict=True)):
+        # Another import could make such a transfer creditable, after the approver has read that it is not.
+        is_shown = not entry.account or bool(item.stored or item.account)
+        check_field(f"statement.entries[{index}].account", is_shown, "must be empty: preview the statement again")
+
+    def add_up(group: Sequence[Item]) -> str:
+        return _count_and_total([item.entry.amount_minor for item in group], currency)
+
+    dates = sorted(item.entry.booking_date for item in items if item.entry.is_booked)
+    period = " to ".join(dict.fromkeys([dates[0], dates[-1]])) if dates else "no date"
+    closing = "The statement reports none."
+    if message.HasField("closing_balance_minor"):
+        closing = format_money(message.closing_balance_minor, message.closing_currency)
+        closing += f" on {message.closing_date}" if message.closing_date else ""
+    booked = [item for item in items if item.state not in (State.PENDING, State.FOREIGN_CURRENCY)]
+    credited = {item.transfer.id for item in due if item.transfer}
+    listed = [
+        item
+        for item in items
+        if item.transfer and item.transfer.id not in credited and item.state not in (State.CREDITED, State.DISMISSED)
+    ]
+    details = [
+        ("Bank account", f"{iban} ({bank})"),
+        ("Booking dates", period),
+        ("Closing balance", closing),
+        ("Money in", add_up([item for item in booked if item.entry.is_credit])),
+        ("Money out", add_up([item for item in booked if not item.entry.is_credit])),
+        ("To be credited now", add_up(due)),
+        ("Credited earlier", add_up([item for item in items if item.state is State.CREDITED])),
+        ("Left for staff to resolve", add_up(listed)),
+    ]
+    if missing:  # A forger who keeps the totals right must replace real transfers.
+        total = _count_and_total([transfer.amount_minor for transfer in missing], currency)
+        details.append(("Warning", f"This statement lacks credits that earlier ones had for these dates: {total}."))
+    effect = "Members can spend the money immediately. Before you accept, compare the figures with the real bank."
+    amount = format_money(sum(item.entry.amount_minor for item in due), currency)
+    return f"Credit {amount} from the bank statement of {period}", [*details, ("Effect", effect)]
+
+
+def _count_and_total(amounts_minor: Sequence[int], currency: str) -> str:
+    noun = "transfer" if len(amounts_minor) == 1 else "transfers"
+    return f"{format_money(sum(amounts_minor), currency)} in {len(amounts_minor):,} {noun}"
+
+
+async def describe_resolution(request: pb.ResolveTransferRequest, engine: PaymentEngine) -> tuple[str, _Details]:
+    """Return the title and the details of an assignment or a dismissal. Raises `RpcError`."""
+    item, account = await check_resolution(engine, request)
+    if item.state in (State.CREDITED, State.DISMISSED):
+        raise FailedPrecondition("this transfer has already been resolved in this way")
+    transfer = item.transfer
+    assert transfer is not None
+    amount = format_money(transfer.amount_minor, transfer.currency)
+    details = [
+        ("Bank account", f"{transfer.iban} ({transfer.bank})"),
+        ("Booking date", transfer.booking_date),
+        ("Amount", amount),
+        ("Bank's reference", transfer.bank_reference or "None"),
+        ("Unmatched because", _explain(item)),
+        ("Reference names", transfer.account or "No account"),
+    ]
+    subject = f"a {'reversal' if transfer.is_reversal else 'bank transfer'} of {amount} from {transfer.booking_date}"
+    if account:
+        title = f"Credit {account} with {subject}"
+        details += [("Account", account), ("Effect", "The account's owner can spend the money immediately.")]
+    else:
+        title = f"Dismiss {subject}"
+        details.append(("Effect", "No money moves, and the entry can never be credited. This cannot be undone."))
+    return title, [*details, ("Reason", parse_reason(request.reason))]
+
+
+def _explain(item: Item) -> str:
+    if item.outcome and item.state is State.DECLINED:
+        return f"{_CAUSES[item.state]} ({item.outcome.reason.name.lower().replace('_', ' ')})"
+    return _CAUSES[item.state]
+
+
+async def list_import_steps(request: pb.ImportStatementRequest, engine: PaymentEngine) -> list[ProposalStep]:
+    """Return one step for each entry. Progress is polled, so this does not search the accounts."""
+    try:
+        items = (await assess(engine, request.statement)).items
+    except InvalidArgument:  # The bank's IBAN has changed since the proposal was made.
+        return []
+    steps = [_step_of(item, entry.account) for item, entry in zip(items, request.statement.entries, strict=True)]
+    return await _add_names(engine, steps)
+
+
+def _step_of(item: Item, named: str) -> ProposalStep:
+    step = ProposalStep(action="Deposit", account=item.account, note=_describe_payer(item))
+    step.amount_minor = 0 if item.state is State.FOREIGN_CURRENCY else item.entry.amount_minor
+    if item.state is State.CREDITED:
+        step.state = proposal_pb2.STEP_STATE_DONE
+    elif item.state is State.DECLINED:
+        step.state, step.note = proposal_pb2.STEP_STATE_DECLINED, f"{_explain(item)} · {step.note}"
+    elif named and item.state in (State.MATCHED, State.UNMATCHED):
+        step.state, step.account = proposal_pb2.STEP_STATE_LEFT, named
+    elif item.transfer and item.state is not State.DISMISSED:
+        step.action, step.note = "List as unmatched", f"{_explain(item)} · {step.note}"
+        step.state = proposal_pb2.STEP_STATE_DONE if item.stored else proposal_pb2.STEP_STATE_LEFT
+    else:
+        step.action, step.state = _explain(item), proposal_pb2.STEP_STATE_SKIPPED
+    return step
+
+
+async def list_resolution_steps(request: pb.ResolveTransferRequest, engine: PaymentEngine) -> list[ProposalStep]:
+    """Return the one step, which shows the payer's name and text beside the name of the member."""
+    if (item := await find_item(engine, request.id)) is None:
+        return []
+    account = "@".join(split_account(request.account) or ())
+    step = ProposalStep(
+        action="Deposit" if account else "Dismiss",
+        account=account,
+        amount_minor=item.entry.amount_minor,
+        note=_describe_payer(item),
+        state=proposal_pb2.STEP_STATE_LEFT,
+    )
+    if (item.state, item.account) == (State.CREDITED, account) or (item.state is State.DISMISSED and not account):
+        step.state = proposal_pb2.STEP_STATE_DONE
+    return await _add_names(engine, [step])
+
+
+def _describe_payer(item: Item) -> str:
+    entry = item.entry
+    return " · ".join(filter(None, [entry.booking_date, shorten(entry.counterparty), shorten(entry.text)]))
+
+
+async def _add_names(engine: PaymentEngine, steps: list[ProposalStep]) -> list[ProposalStep]:
+    names = await read_names(engine, {step.account for step in steps})
+    for step in steps:
+        step.name = names[step.account]
+    return steps
