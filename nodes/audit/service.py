@@ -21,6 +21,7 @@ from interbank.tls import MESSAGE_BYTES_MAX
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import audit_pb2_grpc
 from interbank.v1.bank_pb2 import BankSnapshot
+from nodes.core.bank_transfers import BankTransfer
 from nodes.core.display_names import DisplayName
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Hold
@@ -74,6 +75,7 @@ class StatePage(Record, frozen=True):
     display_names: Sequence[DisplayName] = ()
     webhook_endpoints: Sequence[Endpoint] = ()
     truncations: Sequence[Truncation] = ()
+    bank_transfers: Sequence[BankTransfer] = ()
 
 
 class SnapshotExpired(Exception):
@@ -181,6 +183,9 @@ class GatewayAuditService(_AuditService[GatewayStore]):
                 if request.include_passwords
                 else [],
                 truncations=(await store.tables.truncations())[rows] if request.include_passwords else [],
+                bank_transfers=await store.tables.bank_transfers.read_rows(start, RECORDS_PAGE)
+                if request.include_passwords
+                else [],
             )
 
         if request.include_passwords:

@@ -26,6 +26,7 @@ The glossary in docs/reference/glossary.md defines the terms. The main modules a
     validation        checks on client requests and on messages between nodes
     heuristic         an operator's manual decision on an attempt that is stuck in doubt
     hash_chain        tamper evidence for each node's records
+    bank_transfers    the identity of the transfers on a real bank's statements
     settlement        settlement windows, and net positions between banks
     funding           what a batch of deposits or withdrawals still has to order
     registry          users and admitted banks

@@ -230,7 +230,7 @@ def _compare(
     new = [transfer for transfer in stated if transfer.id not in known]
     others = [other for other in absent.values() if not (other.is_possible_duplicate and other.is_dismissed)]
     doubtful = _find_doubtful(new, others)
-    if is_first and len(doubtful) < len(new) and _continues_day(stated, known.keys(), others):
+    if is_first and len(doubtful) < len(new) and _continues_day(stated, known.keys(), doubtful, others):
         known |= _renumber(stated, known, recorded)
     return [
         known.get(transfer.id) or replace(transfer, is_possible_duplicate=transfer.id in doubtful)
@@ -281,10 +281,18 @@ def _find_doubtful(new: Sequence[BankTransfer], absent: Sequence[BankTransfer]) 
     return doubtful
 
 
-def _continues_day(stated: Sequence[BankTransfer], known: Collection[str], absent: Sequence[BankTransfer]) -> bool:
+def _continues_day(
+    stated: Sequence[BankTransfer],
+    known: Collection[str],
+    doubtful: Collection[str],
+    absent: Sequence[BankTransfer],
+) -> bool:
     """Return whether a statement with new transfers seems to begin where an earlier one of that day has ended."""
     overlaps = all(transfer.id in known for transfer in stated[:2])
-    return not overlaps and not all(transfer.is_possible_duplicate for transfer in absent)
+    absent_minor = sum(transfer.amount_minor for transfer in absent if not transfer.is_possible_duplicate)
+    return not overlaps and absent_minor > sum(
+        transfer.amount_minor for transfer in stated if transfer.id in doubtful
+    )
 
 
 def _renumber(

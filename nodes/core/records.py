@@ -15,6 +15,7 @@ from typing import Self, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
+from nodes.core.bank_transfers import BankTransfer
 from nodes.core.display_names import DisplayName
 from nodes.core.hash_chain import HASH_BYTES, ChainHead, PeerCheckpoint, genesis_head
 from nodes.core.heuristic import Resolution
@@ -217,6 +218,7 @@ class GatewayRecords(Struct, frozen=True):
     """Descriptions of any damage found in the file from which the records were read."""
     windows: Sequence[Window] = ()
     files: Sequence[RegisteredFile] = ()
+    bank_transfers: Sequence[BankTransfer] = ()
     position: LogPosition = LogPosition()
     """The database's position in the commit log.
 

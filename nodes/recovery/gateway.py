@@ -23,6 +23,7 @@ from nodes.core.records import LogPosition, Recovery, encode_checkpoints
 from nodes.core.registry import NO_LIMITS, DeclaredUser
 from nodes.core.validation import format_payment_id
 from nodes.recovery.access import end_sessions
+from nodes.recovery.bank_transfers import reopen_bank_transfers
 from nodes.recovery.copies import Copy
 from nodes.recovery.manifest import Backup
 from nodes.recovery.replay import (
@@ -214,6 +215,7 @@ async def complete_history(
         rescue.drop_all()
     result.committed, result.declined = rescue.appended[Outcome.COMMITTED], rescue.appended[Outcome.DECLINED]
     result.rescued, result.dropped = dict(rescue.count(dropped=False)), dict(rescue.count(dropped=True))
+    await reopen_bank_transfers(store)
     result.without_password = await end_sessions(store, order.actor)
     if result.losses or not heads.are_in_place:  # Nothing shows that a shipped copy of the log is complete.
         await record_truncation(store, store, order.ordered_at_us, result.ends_at_us)

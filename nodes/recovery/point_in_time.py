@@ -36,6 +36,7 @@ from nodes.gateway.batch import begin_epoch
 from nodes.gateway.services.retirement import find_obligations
 from nodes.gateway.services.webhooks import explain_ended_grant
 from nodes.recovery.access import end_sessions, page_users
+from nodes.recovery.bank_transfers import copy_bank_transfers, reopen_bank_transfers
 from nodes.recovery.gateway import (
     WENT_BACK_NOTE,
     GatewayRecovery,
@@ -167,6 +168,8 @@ async def step_back(
         elif window.entry > end.number:
             result.unsettled_windows.append(window.number)
     await raise_epoch(store, position.epoch)
+    await copy_bank_transfers(store, latest)
+    await reopen_bank_transfers(store)
     await record_gateway(store, order, dict.fromkeys(banks, position.head))
     blocked = await _repeat_withdrawals(store, latest, end.last_sequence, result)
     await _take_users_back(store, latest, blocked, order, result)

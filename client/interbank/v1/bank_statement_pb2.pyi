@@ -42,11 +42,13 @@ class _BankTransferStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapp
     BANK_TRANSFER_STATE_DEBIT: _BankTransferState.ValueType  # 7
     """The entry is a debit, and is never credited."""
     BANK_TRANSFER_STATE_REVERSAL: _BankTransferState.ValueType  # 8
-    """The entry is a reversal, and is never credited."""
+    """The entry is a reversal, and is never credited. It stays in the unmatched list until it is dismissed."""
     BANK_TRANSFER_STATE_PENDING: _BankTransferState.ValueType  # 9
     """The entry is not booked yet. A later statement may contain it again."""
     BANK_TRANSFER_STATE_FOREIGN_CURRENCY: _BankTransferState.ValueType  # 10
     """The entry is not in the cluster's currency, and is never credited."""
+    BANK_TRANSFER_STATE_REVERSED: _BankTransferState.ValueType  # 11
+    """A reversal on the same statement seems to take the transfer back, so only an operator can credit it."""
 
 class BankTransferState(_BankTransferState, metaclass=_BankTransferStateEnumTypeWrapper):
     """What has become of an entry of a statement."""
@@ -67,11 +69,13 @@ BANK_TRANSFER_STATE_DISMISSED: BankTransferState.ValueType  # 6
 BANK_TRANSFER_STATE_DEBIT: BankTransferState.ValueType  # 7
 """The entry is a debit, and is never credited."""
 BANK_TRANSFER_STATE_REVERSAL: BankTransferState.ValueType  # 8
-"""The entry is a reversal, and is never credited."""
+"""The entry is a reversal, and is never credited. It stays in the unmatched list until it is dismissed."""
 BANK_TRANSFER_STATE_PENDING: BankTransferState.ValueType  # 9
 """The entry is not booked yet. A later statement may contain it again."""
 BANK_TRANSFER_STATE_FOREIGN_CURRENCY: BankTransferState.ValueType  # 10
 """The entry is not in the cluster's currency, and is never credited."""
+BANK_TRANSFER_STATE_REVERSED: BankTransferState.ValueType  # 11
+"""A reversal on the same statement seems to take the transfer back, so only an operator can credit it."""
 Global___BankTransferState: typing_extensions.TypeAlias = BankTransferState
 
 @typing.final
@@ -200,7 +204,9 @@ class BankTransfer(google.protobuf.message.Message):
     """True if an imported statement has already contained the transfer."""
     @property
     def entry(self) -> Global___BankStatementEntry:
-        """The entry. Its `account` is the account that has been credited or is to be credited, if there is one."""
+        """The entry. Its `account` is the account that has been credited, that the bank has declined, or that is to be
+        credited. For any other recorded transfer, it is the account that the reference names, if there is one.
+        """
 
     def __init__(
         self,

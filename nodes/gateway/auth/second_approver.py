@@ -23,6 +23,7 @@ from interbank.v1 import access_pb2
 from interbank.v1.account_pb2 import ChangeAccountRequest, ReversePaymentRequest
 from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest, RevokeUserMandateRequest, SecureUserRequest
 from interbank.v1.api_key_pb2 import RevokeUserApiKeyRequest
+from interbank.v1.bank_statement_pb2 import ResolveTransferRequest
 from interbank.v1.operator_pb2 import ResolveInDoubtRequest
 from interbank.v1.payment_pb2 import TRANSACTION_KIND_FREEZE
 from interbank.v1.settlement_pb2 import CloseWindowRequest, SettleWindowRequest
@@ -94,6 +95,8 @@ def subject_of(request: Message) -> str:  # noqa: PLR0911 - one return for each 
             return f"the user {fold_user(request.name)}"
         case ReversePaymentRequest():
             return f"the payment {request.original_id}"
+        case ResolveTransferRequest():
+            return f"the bank transfer {request.id}"
         case RevokeUserApiKeyRequest():
             return f"the API key {request.id}"
         case RevokeUserMandateRequest():

@@ -64,7 +64,9 @@ async def describe_import(request: pb.ImportStatementRequest, engine: PaymentEng
     listed = [
         item
         for item in items
-        if item.transfer and item.transfer.id not in credited and item.state not in (State.CREDITED, State.DISMISSED)
+        if item.transfer
+        and item.transfer.id not in credited
+        and item.state not in (State.CREDITED, State.DISMISSED)
     ]
     details = [
         ("Bank account", f"{iban} ({bank})"),
@@ -78,7 +80,9 @@ async def describe_import(request: pb.ImportStatementRequest, engine: PaymentEng
     ]
     if missing:  # A forger who keeps the totals right must replace real transfers.
         total = _count_and_total([transfer.amount_minor for transfer in missing], currency)
-        details.append(("Warning", f"This statement lacks credits that earlier ones had for these dates: {total}."))
+        details.append(
+            ("Warning", f"This statement lacks credits that earlier ones had for these dates: {total}.")
+        )
     effect = "Members can spend the money immediately. Before you accept, compare the figures with the real bank."
     amount = format_money(sum(item.entry.amount_minor for item in due), currency)
     return f"Credit {amount} from the bank statement of {period}", [*details, ("Effect", effect)]
@@ -105,7 +109,9 @@ async def describe_resolution(request: pb.ResolveTransferRequest, engine: Paymen
         ("Unmatched because", _explain(item)),
         ("Reference names", transfer.account or "No account"),
     ]
-    subject = f"a {'reversal' if transfer.is_reversal else 'bank transfer'} of {amount} from {transfer.booking_date}"
+    subject = (
+        f"a {'reversal' if transfer.is_reversal else 'bank transfer'} of {amount} from {transfer.booking_date}"
+    )
     if account:
         title = f"Credit {account} with {subject}"
         details += [("Account", account), ("Effect", "The account's owner can spend the money immediately.")]

@@ -114,7 +114,9 @@ async def match_import(engine: PaymentEngine, request: pb.ImportStatementRequest
         # Staff may have assigned the other transfers to any account, and an import leaves them alone.
         if entry.account and not (item.outcome or item.state is State.DISMISSED):
             is_named = item.transfer is not None and entry.account == item.transfer.account
-            check_field(f"statement.entries[{index}].account", is_named, "must be the one that the reference names")
+            check_field(
+                f"statement.entries[{index}].account", is_named, "must be the one that the reference names"
+            )
         if item.state is State.MATCHED and entry.account == item.account:
             due.append(item)
     return assessment, due
@@ -186,7 +188,9 @@ async def find_item(engine: PaymentEngine, transfer_id: str) -> Item | None:
     return next(iter(await engine.read(read)), None) if re.fullmatch(ID_PATTERN, transfer_id) else None
 
 
-async def page_open_items(engine: PaymentEngine, after: tuple[str, str] = ("", "")) -> AsyncGenerator[list[Item], None]:
+async def page_open_items(
+    engine: PaymentEngine, after: tuple[str, str] = ("", "")
+) -> AsyncGenerator[list[Item], None]:
     """Yield the open transfers after a booking date and an ID, oldest first. Some may have been credited."""
 
     async def read(start: tuple[str, str], state: ReadState) -> list[Item]:
@@ -235,7 +239,10 @@ async def read_names(engine: PaymentEngine, accounts: Collection[str]) -> dict[s
     """Return the merchant name or else the display name of each account's owner, which may be empty."""
 
     async def read(page: list[str], state: ReadState) -> dict[str, str]:
-        names, users = await state.store.registry.load_display_names(page), await state.store.registry.load_users(page)
+        names, users = (
+            await state.store.registry.load_display_names(page),
+            await state.store.registry.load_users(page),
+        )
         return names | {name: user.merchant.name for name, user in users.items() if user.merchant}
 
     owners, names = {account: account.partition("@")[0] for account in accounts}, dict[str, str]()

@@ -9,10 +9,19 @@ from interbank.v1.funding_pb2 import RunBatchRequest
 from interbank.v1.proposal_pb2 import ProposalStep
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.batches import list_batch_steps
+from interbank.v1.bank_statement_pb2 import ImportStatementRequest, ResolveTransferRequest
+from interbank.v1.proposal_pb2 import ProposalStep
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.queries.bank_statement_text import list_import_steps, list_resolution_steps
 
 
 async def list_steps(request: Message, engine: PaymentEngine) -> list[ProposalStep]:
     """Return the steps of a request. A request that has only one effect has none."""
-    if isinstance(request, RunBatchRequest):
-        return await list_batch_steps(request, engine)
+    match request:
+        case RunBatchRequest():
+            return await list_batch_steps(request, engine)
+        case ImportStatementRequest():
+            return await list_import_steps(request, engine)
+        case ResolveTransferRequest():
+            return await list_resolution_steps(request, engine)
     return []

@@ -17,6 +17,7 @@ from interbank.v1.account_pb2 import ChangeAccountRequest, ReversePaymentRequest
 from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest, RevokeUserMandateRequest, SecureUserRequest
 from interbank.v1.api_key_pb2 import RevokeUserApiKeyRequest
 from interbank.v1.funding_pb2 import RunBatchRequest
+from interbank.v1.bank_statement_pb2 import ImportStatementRequest, ResolveTransferRequest
 from interbank.v1.operator_pb2 import ResolveInDoubtRequest
 from interbank.v1.payment_pb2 import Balance
 from interbank.v1.settlement_pb2 import CloseWindowRequest, SettleWindowRequest
@@ -42,6 +43,7 @@ from nodes.gateway.codecs.payments import keys_from_request
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.attempts import find_prepared
 from nodes.gateway.queries.batches import describe_batch
+from nodes.gateway.queries.bank_statement_text import describe_import, describe_resolution
 from nodes.gateway.queries.lookup import find_window
 from nodes.gateway.queries.mandates import find_grant
 from nodes.gateway.queries.people import load_people
@@ -92,6 +94,10 @@ async def describe_request(  # noqa: PLR0911 - one return for each type of reque
             return Description(*await describe_batch(request, engine, currency))
         case ReversePaymentRequest():
             return await _describe_reversal(request, engine)
+        case ImportStatementRequest():
+            return Description(*await describe_import(request, engine))
+        case ResolveTransferRequest():
+            return Description(*await describe_resolution(request, engine))
         case AddUserRequest():
             return await _describe_new_user(request, user, engine, currency)
         case ChangeUserRequest():

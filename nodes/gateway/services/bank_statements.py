@@ -66,10 +66,14 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
         async with self._exclusively():
             found, due = await match_import(self._engine, request)
             counts = {"entries": len(found.items), "deposits": len(due)}
-            self._audit.record(current_caller(), "import_statement", iban=found.iban, actor=request.actor, **counts)
+            self._audit.record(
+                current_caller(), "import_statement", iban=found.iban, actor=request.actor, **counts
+            )
             items = await self._record(found.items)
             try:
-                await self._deposit([(item.transfer, item.account) for item in due if item.transfer], request.actor)
+                await self._deposit(
+                    [(item.transfer, item.account) for item in due if item.transfer], request.actor
+                )
             except RpcError:
                 await self._record_outcomes(items)
                 raise
@@ -84,7 +88,9 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
         """Return a page of the unresolved transfers, or the one transfer with an ID."""
         if request.id:
             item = await find_item(self._engine, request.id)
-            return pb.ListUnmatchedTransfersResponse(transfers=await encode_items(self._engine, [item] if item else []))
+            return pb.ListUnmatchedTransfersResponse(
+                transfers=await encode_items(self._engine, [item] if item else [])
+            )
         token = _PAGE_TOKEN.fullmatch(request.page_token)
         check_field("page_token", bool(token) or not request.page_token, "must be the previous next_page_token")
         size, items = min(request.page_size or _PAGE_SIZE_MAX, _PAGE_SIZE_MAX), list[Item]()
@@ -123,11 +129,11 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             await self._engine.confirm_lease()  # It follows any commit that a cancelled call has queued.
             yield
 
-    async def _deposit(self, credits: Sequence[tuple[BankTransfer, str]], actor: str) -> None:
+    async def _deposit(self, deposits: Sequence[tuple[BankTransfer, str]], actor: str) -> None:
         """Credit each transfer to its account. Raises `Unavailable` if a repeat may credit more of them."""
         rows = [
             Row(account, transfer.amount_minor, f"Bank transfer of {transfer.booking_date}", transfer.row_id)
-            for transfer, account in credits
+            for transfer, account in deposits
         ]
         if rows and (left := sum(map(is_worth_repeating, await self._funder.order(Kind.DEPOSIT, rows, actor)))):
             message = f"the bank was unavailable for {left} of {len(rows)} transfers: repeat the request"
@@ -146,7 +152,9 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
     async def _record(self, items: Sequence[Item]) -> list[Item]:
         """Store the transfers that are new or have changed, in one commit, and return the updated items."""
         records = [_record_of(item) for item in items]
-        if changed := [record for item, record in zip(items, records, strict=True) if record and record != item.stored]:
+        if changed := [
+            record for item, record in zip(items, records, strict=True) if record and record != item.stored
+        ]:
             await self._engine.query(lambda state: state.store.commit(save_bank_transfers(changed)))
         return [item._replace(stored=record) for item, record in zip(items, records, strict=True)]
 

@@ -39,6 +39,7 @@ from interbank.v1 import (
     audit_pb2_grpc,
     bank_pb2,
     bank_pb2_grpc,
+    bank_statement_pb2_grpc,
     certificate_pb2_grpc,
     checkout_pb2_grpc,
     clock_pb2_grpc,
@@ -69,6 +70,7 @@ from nodes.core.models import Consent, Prepare, Transaction
 from nodes.core.registry import Bank, DeclaredUser, Merchant, RegistryChange
 from nodes.core.roles import Role, Scope
 from nodes.gateway.access import Access
+from nodes.gateway.actions.funding import Funder
 from nodes.gateway.actions.submitter import Submitter
 from nodes.gateway.auth import passwords
 from nodes.gateway.auth.devices import DeviceTokens
@@ -88,6 +90,7 @@ from nodes.gateway.services.activation import ActivationService
 from nodes.gateway.services.admin import AdminService
 from nodes.gateway.services.api_keys import ApiKeyService
 from nodes.gateway.services.bank_registration import BankRegistrationService
+from nodes.gateway.services.bank_statements import BankStatementService
 from nodes.gateway.services.checkout import CheckoutService
 from nodes.gateway.services.customers import CustomerService
 from nodes.gateway.services.feed import FeedService
@@ -125,6 +128,7 @@ from nodes.telemetry.audit_log import AuditLog
 from nodes.telemetry.logs import event_log
 from nodes.wire.codec import decisions_to_proto, prepares_to_proto
 from tests.integration.fuzz import history, logins, passkeys
+from tests.support.gateway.bank_statements import IBAN
 from tests.support.registry import seed_registry
 from tests.support.stored_certificates import StoredCertificates
 
@@ -151,7 +155,7 @@ USERS = [
     else DeclaredUser(name, role, PASSWORD_HASH)
     for name, role in _ROLES.items()
 ]
-ADMITTED = {"HDFC": Bank("HDFC", bic="HDFCINBB"), "ICICI": Bank("ICICI")}
+ADMITTED = {"HDFC": Bank("HDFC", bic="HDFCINBB", iban=IBAN), "ICICI": Bank("ICICI")}
 _COMMON_SERVICES = [
     "interbank.v1.AuditService",
     "interbank.v1.NodeService",
@@ -169,6 +173,7 @@ SERVICES = {
         "interbank.v1.AdminService",
         "interbank.v1.ApiKeyService",
         "interbank.v1.ApiKeyAdminService",
+        "interbank.v1.BankStatementService",
         "interbank.v1.CheckoutService",
         "interbank.v1.FeedService",
         "interbank.v1.FileService",
@@ -624,6 +629,8 @@ class FuzzCluster:
         )
         operator = OperatorService(self.gateway, audit_log)
         operator_pb2_grpc.add_OperatorServiceServicer_to_server(operator, services)
+        statements = BankStatementService(self.gateway, audit_log, Funder(self.gateway, submitter, "INR"))
+        bank_statement_pb2_grpc.add_BankStatementServiceServicer_to_server(statements, services)
         settlement = SettlementService(self.gateway, audit_log, submitter)
         settlement_pb2_grpc.add_SettlementServiceServicer_to_server(settlement, services)
         self.proposals = ProposalService(self.gateway, audit_log, self.access)

@@ -14,10 +14,12 @@ from interbank.v1 import proposal_pb2 as pb
 from interbank.v1.payment_pb2 import TRANSACTION_KIND_DEPOSIT
 from nodes.core.models import Reason, Vote, VoteKind
 from nodes.core.roles import Role
+from nodes.gateway.actions.funding import Funder
 from nodes.gateway.auth.second_approver import ApprovalGate
 from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.api_keys import ApiKeyService
 from nodes.gateway.services.funding import FundingService
+from nodes.gateway.services.bank_statements import BankStatementService
 from nodes.gateway.services.operator import OperatorService
 from nodes.gateway.services.proposals import AwaitingApproval, ProposalService
 from nodes.gateway.services.settlement import SettlementService
@@ -72,6 +74,7 @@ class Desk:
             FundingService(gateway.engine, gateway.submitter, "INR"),
             ApiKeyService(gateway.engine, gateway.access),
             SettlementService(gateway.engine, gateway.audit, gateway.submitter),
+            BankStatementService(gateway.engine, gateway.audit, Funder(gateway.engine, gateway.submitter, "INR")),
             OperatorService(gateway.engine, gateway.audit),
         ]
         self.dave, self.olga = await self.log_in("dave"), await self.log_in("olga")

@@ -1,0 +1,22 @@
+"""Bank statements for the real account of HDFC."""
+
+from msgspec.structs import replace
+
+from nodes.core.top_up import reference_of
+from nodes.storage.registry_change import store_registry_change
+
+IBAN = "DE89370400440532013000"
+
+
+def transfer(user="alice", amount_minor=20, day=5, **fields):
+    """Return the fields of a booked credit with the reference of a user's account at HDFC."""
+    usual = {"booking_date": f"2027-01-{day:02}", "amount_minor": amount_minor, "currency": "INR"}
+    usual |= {"is_credit": True, "is_booked": True, "counterparty": "Erika Muster"}
+    return usual | {"text": f"for lunch {reference_of(f'{user}@HDFC')}"} | fields
+
+
+async def give_iban(state):
+    """Make `IBAN` the real account of HDFC."""
+    settings = await state.store.registry.newest_banks()
+    banks = tuple(replace(bank, iban=IBAN) if bank.name == "HDFC" else bank for bank in settings.banks)
+    await store_registry_change(state.store, state.chain, replace(settings, banks=banks))
