@@ -30,7 +30,7 @@ from nodes.storage.copy import pages
 
 ID_PATTERN = "[0-9a-f]{32}"
 _PAGE = 250
-_HOLDERS_PAGE = 2000
+_HOLDERS_PAGE = 1000
 
 
 class Item(NamedTuple):
