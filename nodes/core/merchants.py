@@ -54,7 +54,9 @@ _ORIGIN_RULE = (
 )
 
 
-def parse_merchant(name: str, origins: Sequence[str], *, is_sandbox: bool = False) -> Merchant:
+def parse_merchant(
+    name: str, origins: Sequence[str], *, is_cashier: bool = False, is_sandbox: bool = False
+) -> Merchant:
     """Validate a merchant's name and origins, and return the `Merchant`.
 
     Raises `ValueError` with a message that identifies the invalid part.
@@ -69,7 +71,7 @@ def parse_merchant(name: str, origins: Sequence[str], *, is_sandbox: bool = Fals
         raise ValueError(f"{part} {error}") from None
     if len(origins) > ORIGINS_MAX or len(set(origins)) < len(origins):
         raise ValueError(f"a merchant can have up to {ORIGINS_MAX} origins, each listed once")
-    return Merchant(name, tuple(origins))
+    return Merchant(name, tuple(origins), is_cashier)
 
 
 def validate_merchant_name(name: str) -> str:

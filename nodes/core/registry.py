@@ -68,6 +68,8 @@ class Merchant(Record, frozen=True):
 
     name: str
     origins: tuple[str, ...] = ()
+    is_cashier: bool = False
+    """Whether the merchant's balance is a float for top-ups, which is not paid out with the stalls' takings."""
 
 
 class ProviderIdentity(Record, frozen=True):

@@ -181,7 +181,7 @@ def list_values(old: User | None, new: User, currency: str) -> list[str]:
             case UserLimits():
                 return f"{amount(value.per_payment_minor)} per payment, {amount(value.per_day_minor)} per day"
             case Merchant():
-                return " ".join([value.name, *value.origins])
+                return " ".join([value.name, *value.origins]) + (" (cashier)" if value.is_cashier else "")
             case UserAccount():
                 return f"opening balance {amount(value.opening_minor)} {value.iban}".rstrip()
         return "none"

@@ -14,6 +14,8 @@ from hashlib import sha256
 from operator import attrgetter
 from typing import NamedTuple
 
+from msgspec.structs import asdict
+
 from interbank import OutcomeUnknown, Unavailable
 from interbank.deadlines import deadlines
 from interbank.money import format_money, parse_amount
@@ -279,7 +281,7 @@ def _declare_user(user: DeclaredUser) -> pb.DeclaredUser:
         is_disabled=user.is_disabled,
         omitted=user.omitted,
         display_name=user.display_name,
-        merchant=pb.Merchant(name=user.merchant.name, origins=user.merchant.origins) if user.merchant else None,
+        merchant=pb.Merchant(**asdict(user.merchant)) if user.merchant else None,
         limits=pb.UserLimits(per_payment_minor=limits.per_payment_minor, per_day_minor=limits.per_day_minor),
         accounts=[
             pb.UserAccount(bank=bank, opening_minor=minor, iban=user.ibans.get(bank, ""))

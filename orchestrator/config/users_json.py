@@ -204,7 +204,7 @@ class _LimitsSchema(_Schema):
 class _MerchantSchema(_Schema):
     """The public details of a merchant, which is a customer who can request payments from other users.
 
-    When the file is applied, these details count as one field. If you edit either key, both are set, and they
+    When the file is applied, these details count as one field. If you edit one key, all are set, and they
     replace any values that a command has set.
     """
 
@@ -226,6 +226,10 @@ class _MerchantSchema(_Schema):
     Write each origin as a browser serializes it: in lower case, with the host in ASCII (punycode), and without a
     default port, a path, a final slash, a user name or a wildcard. The scheme must be `https`, except that `http`
     is accepted for `localhost`, its subdomains and loopback addresses.
+    """
+    cashier: bool = False
+    """If `true`, the merchant is a cashier. A cashier's wallet has a cash desk, and her balance is a float, which
+    is not paid out with the stalls' takings. The default is `false`.
     """
 
 
@@ -303,7 +307,8 @@ class UserSchema(_Schema):
         limits = UserLimits(self.limits.per_payment, self.limits.per_day) if self.limits else None
         fields = {"disabled": "is_disabled", "limits": "limits", "merchant": "merchant"}
         omitted = tuple(field for key, field in fields.items() if key not in self.model_fields_set)
-        merchant = Merchant(self.merchant.name, tuple(self.merchant.origins)) if self.merchant else None
+        given = self.merchant
+        merchant = Merchant(given.name, tuple(given.origins), given.cashier) if given else None
         return DeclaredUser(
             self.name,
             Role[self.role.upper()],

@@ -223,7 +223,10 @@ def test_a_deployment_gets_the_same_list_of_payments_from_the_gateway(cluster, o
 def test_each_option_changes_one_setting_of_a_user_and_keeps_the_others(operate):
     operate("user add grace --account HDFC --display-name 'Grace Wu' --merchant Books", stdin=PASSWORD)
     [expected] = operate("user ls gra")["users"]
-    assert pick(expected, "display_name merchant") == ["Grace Wu", {"name": "Books", "origins": []}]
+    assert pick(expected, "display_name merchant") == [
+        "Grace Wu",
+        {"name": "Books", "origins": [], "cashier": False},
+    ]
     origins = ["https://a.example", "https://b.example"]
     for options, changes in {
         "--per-payment 5 --per-day 70": {"per_payment_minor": 500, "per_day_minor": 7000},
@@ -233,8 +236,9 @@ def test_each_option_changes_one_setting_of_a_user_and_keeps_the_others(operate)
         "--account icici": {"banks": ["HDFC", "ICICI"]},
         "--display-name 'Grace Rao'": {"display_name": "Grace Rao"},
         "--merchant Maps --origin {} --origin {}".format(*origins): {
-            "merchant": {"name": "Maps", "origins": origins}
+            "merchant": {"name": "Maps", "origins": origins, "cashier": False}
         },
+        "--merchant Desk --cashier": {"merchant": {"name": "Desk", "origins": [], "cashier": True}},
         "--no-merchant": {"merchant": None},
         "--no-display-name": {"display_name": ""},
     }.items():

@@ -108,6 +108,17 @@ def trader(cluster):
         yield name, client, log_in(cluster, name)
 
 
+@pytest.fixture
+def desk(cluster):
+    """Return the name, the client and the browser of a new cashier, who has ₹100 at HDFC and at ICICI."""
+    accounts = [{"bank": bank, "opening_minor": 10_000} for bank in ("HDFC", "ICICI")]
+    merchant = {"name": f"Desk {uuid4().hex[:8]}", "is_cashier": True}
+    name = add_user(cluster, "ROLE_CUSTOMER", accounts=accounts, merchant=merchant)
+    wait_until(lambda: not any(each.is_pending for each in find_user(cluster, name).accounts), "the accounts")
+    with cluster.client(name) as client:
+        yield name, client, log_in(cluster, name)
+
+
 @contextmanager
 def applied(cluster, setting):
     """Apply an additional line of cluster.yaml to the gateway, until the block ends."""
@@ -1260,13 +1271,14 @@ def test_a_visitor_cannot_pay_a_person_without_seeing_the_name(cluster, newcomer
     assert reload(page).attribute(".payee", "data-kind") == "person"
 
 
-def test_only_a_merchants_transfer_to_a_person_is_a_top_up(cluster, trader, newcomer, visit):
-    name, _, cashier = trader
+def test_only_a_cashiers_transfer_to_a_person_is_a_top_up(cluster, desk, trader, newcomer, visit):
+    name, _, cashier = desk
     for payer, payee, is_top_up in (
         (cashier, f"{newcomer}@ICICI", True),
         (cashier, "bob@HDFC", True),  # The next member in the queue brings the same amount.
         (cashier, "shop@HDFC", False),
         (cashier, f"{name}@HDFC", False),
+        (trader[2], f"{newcomer}@ICICI", False),
         (visit("alice"), f"{newcomer}@ICICI", False),
     ):
         page = open_transfer(payer, payee)
@@ -1638,6 +1650,11 @@ def test_only_staff_see_the_only_bank_in_statements_and_payment_details(cluster,
     assert f"{newcomer}@ICICI" in visit("eve").get("/account/statement", user=newcomer).texts("h2")
 
 
+def test_only_a_cashier_is_offered_the_cash_desk(desk, trader):
+    offers = [bool(browser.get("/account").select("[href='/account/desk']")) for *_, browser in (desk, trader)]
+    assert offers == [True, False]
+
+
 def drawer(cashier):
     [figure] = cashier.get("/account/desk").texts(".drawer strong")
     assert cashier.get("/account/desk/drawer").texts("strong") == [figure]
@@ -1645,9 +1662,9 @@ def drawer(cashier):
 
 
 def test_the_drawer_holds_the_top_ups_less_reversals_and_payouts_since_the_cash_was_handed_in(
-    cluster, trader, newcomer
+    cluster, desk, newcomer
 ):
-    name, client, cashier = trader
+    name, client, cashier = desk
     assert drawer(cashier) == "₹0.00"
     wrong, _ = (client.pay(f"{name}@ICICI", f"{newcomer}@ICICI", amount, "INR") for amount in ("20", "10"))
     assert drawer(cashier) == "₹30.00"
@@ -1664,8 +1681,8 @@ def test_the_drawer_holds_the_top_ups_less_reversals_and_payouts_since_the_cash_
         assert not re.search(r"\d", drawer(cashier))
 
 
-def test_the_drawer_survives_midnight_and_a_new_login(cluster, trader, newcomer, monkeypatch):
-    name, client, cashier = trader
+def test_the_drawer_survives_midnight_and_a_new_login(cluster, desk, newcomer, monkeypatch):
+    name, client, cashier = desk
     client.pay(f"{name}@ICICI", f"{newcomer}@ICICI", "10", "INR")
     assert drawer(cashier) == "₹10.00"
     cashier.post("/logout", csrf_token=cashier.csrf_token("/logout"))
@@ -1676,8 +1693,8 @@ def test_the_drawer_survives_midnight_and_a_new_login(cluster, trader, newcomer,
     assert (drawer(cashier), drawer(log_in(cluster, name))) == ("₹10.00", "₹0.00")
 
 
-def test_the_cash_desk_accepts_the_link_that_a_barcode_scanner_types(cluster, trader):
-    scan = partial(trader[2].get, trader[2].get("/account/desk").attribute("form.send", "action"))
+def test_the_cash_desk_accepts_the_link_that_a_barcode_scanner_types(cluster, desk):
+    scan = partial(desk[2].get, desk[2].get("/account/desk").attribute("form.send", "action"))
     assert scan(payee=cluster.options.account_link("bob", "HDFC")).location.startswith("/send/bob@HDFC~")
     assert scan(payee="https://elsewhere.example/to/bob@HDFC").status == 400
 

@@ -211,7 +211,7 @@ def test_a_merchant_confirms_a_new_webhook_endpoint_with_the_passkey(cluster, lo
     with page.expect_response(lambda response: response.status == 428):
         button(page, "Add endpoint").click()
     expect(page.locator(".secret")).to_contain_text("whsec_")
-    cluster.run("user", "set", "alice", "--no-merchant", "--reason", "closed")  # Her transfers would be top-ups.
+    cluster.run("user", "set", "alice", "--no-merchant", "--reason", "closed")
 
 
 @pytest.mark.ci

@@ -997,7 +997,7 @@ class ChangeUserRequest(google.protobuf.message.Message):
 
     @property
     def merchant(self) -> Global___Merchant:
-        """Registers the user as a merchant, or replaces the name and all origins of an existing registration. Only a
+        """Registers the user as a merchant, or replaces all fields of an existing registration. Only a
         customer can be a merchant. This change does not revoke the user's sessions.
         """
 

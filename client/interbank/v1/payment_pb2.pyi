@@ -747,6 +747,7 @@ class ListSessionsResponse(google.protobuf.message.Message):
     HAS_PASSKEY_FIELD_NUMBER: builtins.int
     MUST_ADD_PASSKEY_FIELD_NUMBER: builtins.int
     MERCHANT_NAME_FIELD_NUMBER: builtins.int
+    IS_CASHIER_FIELD_NUMBER: builtins.int
     user: builtins.str
     """The name of the calling user."""
     role: interbank.v1.access_pb2.Role.ValueType
@@ -765,6 +766,8 @@ class ListSessionsResponse(google.protobuf.message.Message):
     """The display name under which an operator registered the user as a merchant. It is empty if the user is not a
     merchant.
     """
+    is_cashier: builtins.bool
+    """True if an operator has registered the user as a cashier."""
     @property
     def sessions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Session]:
         """The user's active sessions, newest first."""
@@ -779,8 +782,9 @@ class ListSessionsResponse(google.protobuf.message.Message):
         has_passkey: builtins.bool = ...,
         must_add_passkey: builtins.bool = ...,
         merchant_name: builtins.str = ...,
+        is_cashier: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["has_passkey", b"has_passkey", "merchant_name", b"merchant_name", "must_add_passkey", b"must_add_passkey", "provider", b"provider", "role", b"role", "sessions", b"sessions", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["has_passkey", b"has_passkey", "is_cashier", b"is_cashier", "merchant_name", b"merchant_name", "must_add_passkey", b"must_add_passkey", "provider", b"provider", "role", b"role", "sessions", b"sessions", "user", b"user"]) -> None: ...
 
 Global___ListSessionsResponse: typing_extensions.TypeAlias = ListSessionsResponse
 

@@ -154,8 +154,9 @@ def merchant_from_proto(
     """Decode the merchant registration in a message. Return None if the message contains none."""
     if not message.HasField("merchant"):
         return None
+    given = message.merchant
     try:
-        return parse_merchant(message.merchant.name, message.merchant.origins, is_sandbox=is_sandbox)
+        return parse_merchant(given.name, given.origins, is_cashier=given.is_cashier, is_sandbox=is_sandbox)
     except ValueError as error:
         raise invalid_fields(("merchant", str(error))) from None
 
@@ -287,7 +288,7 @@ def _is_bundle(text: str) -> bool:
 
 def merchant_to_proto(merchant: Merchant | None) -> pb.Merchant | None:
     """Encode a merchant's registration. Return None for a user who is not a merchant."""
-    return pb.Merchant(name=merchant.name, origins=merchant.origins) if merchant else None
+    return merchant and pb.Merchant(name=merchant.name, origins=merchant.origins, is_cashier=merchant.is_cashier)
 
 
 def _limits_to_proto(limits: UserLimits) -> pb.UserLimits:

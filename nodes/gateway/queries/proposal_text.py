@@ -335,6 +335,10 @@ def _describe_common_fields(
         yield CONTACT_LABEL, codec.parse_contact(request.contact)
     if request.HasField("merchant"):  # The proposal's service has validated it.
         yield "Merchant name", request.merchant.name
+        if request.merchant.is_cashier:
+            yield "Cashier", "The user gets a cash desk. The balance is a float, and is left out of payouts."
+        elif user and user.merchant and user.merchant.is_cashier:
+            yield "Cashier", "No longer a cashier: the balance is paid out like a stall's takings."
         yield "Merchant sites", f"Payers can be sent back to {', '.join(request.merchant.origins) or 'no site'}"
     yield "Reason", codec.parse_reason(request.reason)
 

@@ -392,7 +392,7 @@ async def _show_state(
         )
         answer = answer._replace(result=Result.DECLINED, reason=PaymentView.from_proto(payment).reason)
         link = link.after_decline()
-    tops_up = link.is_transfer and is_top_up(view, is_from_merchant=bool(session.merchant_name))
+    tops_up = link.is_transfer and is_top_up(view, is_from_cashier=session.is_cashier)
     match state:
         case State.RECEIPT:
             if link.is_transfer:

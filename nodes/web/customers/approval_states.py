@@ -88,11 +88,11 @@ def is_declined_transfer(view: pb.GetOwnCheckoutResponse, *, is_transfer: bool) 
     return is_transfer and view.payment.outcome == payment_pb2.OUTCOME_DECLINED
 
 
-def is_top_up(view: pb.GetOwnCheckoutResponse, *, is_from_merchant: bool) -> bool:
+def is_top_up(view: pb.GetOwnCheckoutResponse, *, is_from_cashier: bool) -> bool:
     """Return whether a cashier pays a member, which `nodes.core.figures` counts as a top-up."""
     # A receipt lacks the payee's kind if the payer has run out of lookups.
     may_be_person = view.payee.kind in (payment_pb2.PAYEE_KIND_PERSON, payment_pb2.PAYEE_KIND_UNSPECIFIED)
-    return is_from_merchant and may_be_person and not view.checkout.merchant_name
+    return is_from_cashier and may_be_person and not view.checkout.merchant_name
 
 
 def may_open_wallet(seen: pb.GetCheckoutResponse) -> bool:

@@ -46,8 +46,8 @@ async def hand_in(request: Request, session: CurrentSession) -> Response:
 
 
 def is_desk(request: Request, session: Session) -> bool:
-    """Return whether the user has opened the cash desk in this browser."""
-    return bool(cookie_jar.get_cookie(request, _cookie_name(session)))
+    """Return whether the user is a cashier who has opened the cash desk in this browser."""
+    return session.is_cashier and bool(cookie_jar.get_cookie(request, _cookie_name(session)))
 
 
 async def _read_drawer(console: Console, session: Session, since_us: int) -> dict[str, Any]:

@@ -95,6 +95,7 @@ class Session(_Credentials):
     """The OIDC provider at which the user logs in. Empty for a user with a password or a passkey."""
     merchant_name: str = ""
     """Empty unless the user is a registered merchant."""
+    is_cashier: bool = False
     has_passkey: bool = False
     must_add_passkey: bool = False
     expires_at: float = 0.0
@@ -169,7 +170,7 @@ class Session(_Credentials):
             )
             self.user, self.role, self.provider = listed.user, describe_role(listed.role), listed.provider
             self.has_passkey, self.must_add_passkey = listed.has_passkey, listed.must_add_passkey
-            self.merchant_name = listed.merchant_name
+            self.merchant_name, self.is_cashier = listed.merchant_name, listed.is_cashier
             self.expires_at = max(
                 (each.expires_at.seconds for each in listed.sessions if each.is_current), default=0
             )

@@ -85,6 +85,7 @@ class _Change(BaseModel):
     merchant_name: str = ""
     origins: str = ""
     """The merchant's origins, separated by white space."""
+    is_cashier: bool = False
 
     @property
     def openings(self) -> dict[str, str]:
@@ -110,7 +111,7 @@ class _Change(BaseModel):
         if self.verb != "merchant":
             return None
         try:
-            return parse_merchant(self.merchant_name, self.origins.split())
+            return parse_merchant(self.merchant_name, self.origins.split(), is_cashier=self.is_cashier)
         except ValueError as error:
             raise InvalidArgument(str(error)) from error
 
@@ -265,8 +266,13 @@ async def _translate(console: Console, name: str, order: _Order) -> tuple[dict[s
             fields[option.replace("-", "_")] = text
             options += [f"--{option}", text] if text else [f"--no-{option}"]
     if merchant := order.merchant():
-        fields["merchant"] = {"name": merchant.name, "origins": merchant.origins}
+        fields["merchant"] = {
+            "name": merchant.name,
+            "origins": merchant.origins,
+            "is_cashier": merchant.is_cashier,
+        }
         options += ["--merchant", merchant.name, *(f"--origin={origin}" for origin in merchant.origins)]
+        options += ["--cashier"] if merchant.is_cashier else []
     if order.verb == "enable":
         await _refuse_demo_password(console, name)
     flags = {"invite": {"invite": True}, "disable": {"is_disabled": True}, "enable": {"is_disabled": False}}

@@ -125,10 +125,14 @@ async def test_every_declared_setting_reaches_the_gateway(apply, administered, t
     bank = f"{{address: localhost:1001, net_debit_cap: 12.50, bic: HDFCINBB, oidc: {oidc}}}"
     staff = "{issuer: 'https://staff.example', client_id: pay}"
     (tmp_path / "cluster.yaml").write_text(f"banks: {{HDFC: {bank}}}\nstaff_oidc: {staff}")
-    merchant = {"name": "Books", "origins": ["https://a.example", "https://b.example"]}
+    merchant = {"name": "Books", "origins": ["https://a.example", "https://b.example"], "cashier": True}
     await apply(["zoe"], fields={"merchant": merchant, "limits": {"per_payment": "1", "per_day": "2"}})
     zoe, registry = (await administered.users(prefix="zoe"))["zoe"], administered.registry
-    assert {"name": zoe.merchant.name, "origins": zoe.merchant.origins} == merchant
+    assert {
+        "name": zoe.merchant.name,
+        "origins": zoe.merchant.origins,
+        "cashier": zoe.merchant.is_cashier,
+    } == merchant
     assert (zoe.limits.per_payment_minor, zoe.limits.per_day_minor, zoe.changed_by) == (100, 200, "priya")
     assert (registry.banks["HDFC"].net_debit_cap_minor, registry.banks["HDFC"].bic[:8]) == (1250, "HDFCINBB")
     provider = registry.providers["HDFC"]

@@ -324,6 +324,7 @@ _USER_VARIANTS = {
     "limits.per_payment_minor": 7,
     "limits.per_day_minor": 7,
     "merchant.name": "Another shop",
+    "merchant.is_cashier": True,
     "merchant.origins": ["https://shop.example"],
     "reason": "another",
     "subject": "mine",
