@@ -9,6 +9,7 @@ The file users.json is only an input to the registry; see `nodes.core.user_plan`
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from enum import StrEnum, auto
 from hashlib import sha256
 
 from msgspec import DecodeError, json
@@ -114,6 +115,14 @@ class Declaration(Record, frozen=True):
     omitted: tuple[str, ...] = ()
 
 
+class Task(StrEnum):
+    """A kind of request about a user that takes several steps, and can therefore be interrupted."""
+
+    REPLACE_LOGIN = auto()
+    ADD_CASHIER = auto()
+    OFFBOARD = auto()
+
+
 class Fingerprint(Record, frozen=True):
     """Identifies a request by a hash of its idempotency key, and an HMAC of its content under that key.
 
@@ -123,7 +132,8 @@ class Fingerprint(Record, frozen=True):
     key: str
     request: str
     is_partial: bool = False
-    """Whether the request has only locked the user, while the rest of it waits for a second approver."""
+    """Whether steps of the request are left, because it waits for a second approver or is an unfinished task."""
+    task: Task | None = None
 
 
 class User(Record, frozen=True):

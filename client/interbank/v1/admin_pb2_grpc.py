@@ -36,6 +36,10 @@ class AdminServiceStub(object):
     with `FAILED_PRECONDITION`, even if it concerns another user or method. Only `actor` and `operator_password` may
     differ in a repeat.
 
+    A request that takes several steps (see `UserTaskKind`) requires a key. If it fails with `UNAVAILABLE`, repeat it
+    to carry out the steps that are left. If it fails with `ABORTED`, some steps are done, and the message says how
+    to continue. The repeat fails with `FAILED_PRECONDITION` if another request has changed the user in between.
+
     At the web console, a change that can grant access requires fresh authentication, and fails with
     `PERMISSION_DENIED` without it. The operator must send `operator_password`, confirm the call with a passkey, or
     have logged in through the OpenID Connect provider within the last five minutes. If the cluster has a provider
@@ -83,6 +87,11 @@ class AdminServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_admin__pb2.SecureUserRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_admin__pb2.SecureUserResponse.FromString,
                 _registered_method=True)
+        self.OffboardUser = channel.unary_unary(
+                '/interbank.v1.AdminService/OffboardUser',
+                request_serializer=interbank_dot_v1_dot_admin__pb2.OffboardUserRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_admin__pb2.OffboardUserResponse.FromString,
+                _registered_method=True)
         self.ListUserMandates = channel.unary_unary(
                 '/interbank.v1.AdminService/ListUserMandates',
                 request_serializer=interbank_dot_v1_dot_admin__pb2.ListUserMandatesRequest.SerializeToString,
@@ -115,6 +124,10 @@ class AdminServiceServicer(object):
     returns the user's current record, and does not make the change again. Any other request with that key fails
     with `FAILED_PRECONDITION`, even if it concerns another user or method. Only `actor` and `operator_password` may
     differ in a repeat.
+
+    A request that takes several steps (see `UserTaskKind`) requires a key. If it fails with `UNAVAILABLE`, repeat it
+    to carry out the steps that are left. If it fails with `ABORTED`, some steps are done, and the message says how
+    to continue. The repeat fails with `FAILED_PRECONDITION` if another request has changed the user in between.
 
     At the web console, a change that can grant access requires fresh authentication, and fails with
     `PERMISSION_DENIED` without it. The operator must send `operator_password`, confirm the call with a passkey, or
@@ -212,12 +225,31 @@ class AdminServiceServicer(object):
         disabled instead.
         2. It revokes the user's sessions and API keys, and suspends the user's webhook endpoints.
         3. It revokes the mandates that the user has granted, and cancels the user's open payment requests.
+        4. With `invite`, it enables the user, and creates an activation link.
 
         If the call needs a second approver, it disables the user immediately, and these steps wait for the approval.
         Until then, enabling the user restores the user's credentials, API keys and mandates.
 
         The call fails with `NOT_FOUND` if the user does not exist. If it fails partway, call it again to complete the
         remaining steps.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def OffboardUser(self, request, context):
+        """Lets a customer leave. It disables the user, withdraws the balances, closes the accounts, and erases the
+        display name. When the call succeeds, the operator pays out the withdrawn money outside the cluster.
+
+        Errors:
+
+        - `NOT_FOUND`: the user does not exist.
+        - `INVALID_ARGUMENT`: a field is invalid.
+        - `FAILED_PRECONDITION`: nothing was changed, because a balance differs from the request, an account is frozen
+        or has reserved money, or the change is waiting for a second operator (see `ProposalService`).
+        - `ABORTED`: an account changed during the call. `User.task` shows what has been withdrawn. Send a new request
+        with the current balances.
+        - `UNAVAILABLE`: a bank is unavailable. Repeat the request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -294,6 +326,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     request_deserializer=interbank_dot_v1_dot_admin__pb2.SecureUserRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_admin__pb2.SecureUserResponse.SerializeToString,
             ),
+            'OffboardUser': grpc.unary_unary_rpc_method_handler(
+                    servicer.OffboardUser,
+                    request_deserializer=interbank_dot_v1_dot_admin__pb2.OffboardUserRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_admin__pb2.OffboardUserResponse.SerializeToString,
+            ),
             'ListUserMandates': grpc.unary_unary_rpc_method_handler(
                     servicer.ListUserMandates,
                     request_deserializer=interbank_dot_v1_dot_admin__pb2.ListUserMandatesRequest.FromString,
@@ -332,6 +369,10 @@ class AdminService(object):
     returns the user's current record, and does not make the change again. Any other request with that key fails
     with `FAILED_PRECONDITION`, even if it concerns another user or method. Only `actor` and `operator_password` may
     differ in a repeat.
+
+    A request that takes several steps (see `UserTaskKind`) requires a key. If it fails with `UNAVAILABLE`, repeat it
+    to carry out the steps that are left. If it fails with `ABORTED`, some steps are done, and the message says how
+    to continue. The repeat fails with `FAILED_PRECONDITION` if another request has changed the user in between.
 
     At the web console, a change that can grant access requires fresh authentication, and fails with
     `PERMISSION_DENIED` without it. The operator must send `operator_password`, confirm the call with a passkey, or
@@ -518,6 +559,33 @@ class AdminService(object):
             '/interbank.v1.AdminService/SecureUser',
             interbank_dot_v1_dot_admin__pb2.SecureUserRequest.SerializeToString,
             interbank_dot_v1_dot_admin__pb2.SecureUserResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def OffboardUser(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.AdminService/OffboardUser',
+            interbank_dot_v1_dot_admin__pb2.OffboardUserRequest.SerializeToString,
+            interbank_dot_v1_dot_admin__pb2.OffboardUserResponse.FromString,
             options,
             channel_credentials,
             insecure,

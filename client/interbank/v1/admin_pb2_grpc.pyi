@@ -137,6 +137,22 @@ _AdminServiceSecureUserType = typing_extensions.TypeVar(
     ],
 )
 
+_AdminServiceOffboardUserType = typing_extensions.TypeVar(
+    '_AdminServiceOffboardUserType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.OffboardUserRequest,
+        interbank.v1.admin_pb2.OffboardUserResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.OffboardUserRequest,
+        interbank.v1.admin_pb2.OffboardUserResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.OffboardUserRequest,
+        interbank.v1.admin_pb2.OffboardUserResponse,
+    ],
+)
+
 _AdminServiceListUserMandatesType = typing_extensions.TypeVar(
     '_AdminServiceListUserMandatesType',
     grpc.UnaryUnaryMultiCallable[
@@ -201,7 +217,7 @@ _AdminServiceMatchUsersType = typing_extensions.TypeVar(
     ],
 )
 
-class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminServiceApplyBanksType, _AdminServiceRetireBankType, _AdminServiceCheckProviderType, _AdminServiceAddUserType, _AdminServiceChangeUserType, _AdminServiceSecureUserType, _AdminServiceListUserMandatesType, _AdminServiceRevokeUserMandateType, _AdminServiceListUsersType, _AdminServiceMatchUsersType]):
+class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminServiceApplyBanksType, _AdminServiceRetireBankType, _AdminServiceCheckProviderType, _AdminServiceAddUserType, _AdminServiceChangeUserType, _AdminServiceSecureUserType, _AdminServiceOffboardUserType, _AdminServiceListUserMandatesType, _AdminServiceRevokeUserMandateType, _AdminServiceListUsersType, _AdminServiceMatchUsersType]):
     """Lets operators apply the cluster's configuration and manage individual users. The gateway serves it.
 
     When a call returns, its change is durable and in effect on all replicas. The change and the person who made it
@@ -211,6 +227,10 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
     returns the user's current record, and does not make the change again. Any other request with that key fails
     with `FAILED_PRECONDITION`, even if it concerns another user or method. Only `actor` and `operator_password` may
     differ in a repeat.
+
+    A request that takes several steps (see `UserTaskKind`) requires a key. If it fails with `UNAVAILABLE`, repeat it
+    to carry out the steps that are left. If it fails with `ABORTED`, some steps are done, and the message says how
+    to continue. The repeat fails with `FAILED_PRECONDITION` if another request has changed the user in between.
 
     At the web console, a change that can grant access requires fresh authentication, and fails with
     `PERMISSION_DENIED` without it. The operator must send `operator_password`, confirm the call with a passkey, or
@@ -247,6 +267,10 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.admin_pb2.SecureUserRequest,
             interbank.v1.admin_pb2.SecureUserResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.OffboardUserRequest,
+            interbank.v1.admin_pb2.OffboardUserResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.admin_pb2.ListUserMandatesRequest,
@@ -295,6 +319,10 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.admin_pb2.SecureUserRequest,
             interbank.v1.admin_pb2.SecureUserResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.OffboardUserRequest,
+            interbank.v1.admin_pb2.OffboardUserResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.admin_pb2.ListUserMandatesRequest,
@@ -386,12 +414,28 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
        disabled instead.
     2. It revokes the user's sessions and API keys, and suspends the user's webhook endpoints.
     3. It revokes the mandates that the user has granted, and cancels the user's open payment requests.
+    4. With `invite`, it enables the user, and creates an activation link.
 
     If the call needs a second approver, it disables the user immediately, and these steps wait for the approval.
     Until then, enabling the user restores the user's credentials, API keys and mandates.
 
     The call fails with `NOT_FOUND` if the user does not exist. If it fails partway, call it again to complete the
     remaining steps.
+    """
+
+    OffboardUser: _AdminServiceOffboardUserType
+    """Lets a customer leave. It disables the user, withdraws the balances, closes the accounts, and erases the
+    display name. When the call succeeds, the operator pays out the withdrawn money outside the cluster.
+
+    Errors:
+
+    - `NOT_FOUND`: the user does not exist.
+    - `INVALID_ARGUMENT`: a field is invalid.
+    - `FAILED_PRECONDITION`: nothing was changed, because a balance differs from the request, an account is frozen
+      or has reserved money, or the change is waiting for a second operator (see `ProposalService`).
+    - `ABORTED`: an account changed during the call. `User.task` shows what has been withdrawn. Send a new request
+      with the current balances.
+    - `UNAVAILABLE`: a bank is unavailable. Repeat the request.
     """
 
     ListUserMandates: _AdminServiceListUserMandatesType
@@ -445,6 +489,10 @@ AdminServiceAsyncStub: typing_extensions.TypeAlias = AdminServiceStub[
         interbank.v1.admin_pb2.SecureUserResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.OffboardUserRequest,
+        interbank.v1.admin_pb2.OffboardUserResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.admin_pb2.ListUserMandatesRequest,
         interbank.v1.admin_pb2.ListUserMandatesResponse,
     ],
@@ -472,6 +520,10 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
     returns the user's current record, and does not make the change again. Any other request with that key fails
     with `FAILED_PRECONDITION`, even if it concerns another user or method. Only `actor` and `operator_password` may
     differ in a repeat.
+
+    A request that takes several steps (see `UserTaskKind`) requires a key. If it fails with `UNAVAILABLE`, repeat it
+    to carry out the steps that are left. If it fails with `ABORTED`, some steps are done, and the message says how
+    to continue. The repeat fails with `FAILED_PRECONDITION` if another request has changed the user in between.
 
     At the web console, a change that can grant access requires fresh authentication, and fails with
     `PERMISSION_DENIED` without it. The operator must send `operator_password`, confirm the call with a passkey, or
@@ -586,12 +638,33 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
            disabled instead.
         2. It revokes the user's sessions and API keys, and suspends the user's webhook endpoints.
         3. It revokes the mandates that the user has granted, and cancels the user's open payment requests.
+        4. With `invite`, it enables the user, and creates an activation link.
 
         If the call needs a second approver, it disables the user immediately, and these steps wait for the approval.
         Until then, enabling the user restores the user's credentials, API keys and mandates.
 
         The call fails with `NOT_FOUND` if the user does not exist. If it fails partway, call it again to complete the
         remaining steps.
+        """
+
+    @abc.abstractmethod
+    def OffboardUser(
+        self,
+        request: interbank.v1.admin_pb2.OffboardUserRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.admin_pb2.OffboardUserResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.OffboardUserResponse]]:
+        """Lets a customer leave. It disables the user, withdraws the balances, closes the accounts, and erases the
+        display name. When the call succeeds, the operator pays out the withdrawn money outside the cluster.
+
+        Errors:
+
+        - `NOT_FOUND`: the user does not exist.
+        - `INVALID_ARGUMENT`: a field is invalid.
+        - `FAILED_PRECONDITION`: nothing was changed, because a balance differs from the request, an account is frozen
+          or has reserved money, or the change is waiting for a second operator (see `ProposalService`).
+        - `ABORTED`: an account changed during the call. `User.task` shows what has been withdrawn. Send a new request
+          with the current balances.
+        - `UNAVAILABLE`: a bank is unavailable. Repeat the request.
         """
 
     @abc.abstractmethod

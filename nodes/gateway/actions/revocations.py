@@ -52,7 +52,7 @@ async def lock_user(
     if (old := (await state.store.registry.load_users([name])).get(name)) is None:
         raise NotFound(f"there is no user {name}: run `cluster user ls` to list the users")
     # Unless the lock is marked as partial, the approved request would be mistaken for a repeat, and erase nothing.
-    fingerprint = use.fingerprint and replace(use.fingerprint, is_partial=True)
+    fingerprint = use.partial_fingerprint
     if fingerprint and old.is_disabled and old.fingerprint == fingerprint:
         return old
     authenticator.require_current(caller)

@@ -21,7 +21,13 @@ from google.protobuf.message import Message
 from interbank.names import fold_user, split_account
 from interbank.v1 import access_pb2
 from interbank.v1.account_pb2 import ChangeAccountRequest, ReversePaymentRequest
-from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest, RevokeUserMandateRequest, SecureUserRequest
+from interbank.v1.admin_pb2 import (
+    AddUserRequest,
+    ChangeUserRequest,
+    OffboardUserRequest,
+    RevokeUserMandateRequest,
+    SecureUserRequest,
+)
 from interbank.v1.api_key_pb2 import RevokeUserApiKeyRequest
 from interbank.v1.bank_statement_pb2 import ResolveTransferRequest
 from interbank.v1.operator_pb2 import ResolveInDoubtRequest
@@ -91,7 +97,7 @@ def subject_of(request: Message) -> str:  # noqa: PLR0911 - one return for each 
     match request:
         case ChangeAccountRequest():
             return f"the account {'@'.join(split_account(request.account) or ())}"
-        case AddUserRequest() | ChangeUserRequest() | SecureUserRequest():
+        case AddUserRequest() | ChangeUserRequest() | SecureUserRequest() | OffboardUserRequest():
             return f"the user {fold_user(request.name)}"
         case ReversePaymentRequest():
             return f"the payment {request.original_id}"

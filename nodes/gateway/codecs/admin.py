@@ -4,7 +4,7 @@ Every function that parses a request raises `nodes.rpc.errors.InvalidArgument` i
 """
 
 import ssl
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 from interbank.money import AMOUNT_MAX
 from interbank.names import (
@@ -173,6 +173,21 @@ def accounts_from_proto(messages: Iterable[pb.UserAccount]) -> list[UserAccount]
         iban = each.iban and _parse("accounts", each.iban[:64], normalize_iban)
         accounts[each.bank] = UserAccount(each.bank, _parse_amount("accounts", each.opening_minor), iban)
     return list(accounts.values())
+
+
+def check_float(request: pb.AddUserRequest) -> None:
+    """Validate the float of a new cashier, if the request contains one."""
+    if _parse_amount("float_minor", request.float_minor):
+        is_complete = request.merchant.is_cashier and request.invite and len(request.accounts) == 1
+        check_field("float_minor", is_complete, "requires a cashier with one account, and `invite`")
+
+
+def balances_from_proto(messages: Sequence[pb.OffboardUserRequest.Balance]) -> dict[str, int]:
+    """Decode the balances of a user who leaves. Return them in minor units, by bank."""
+    amounts = {balance.bank: _parse_amount("balances", balance.amount_minor) for balance in messages}
+    are_valid = len(amounts) == len(messages) and all(map(is_bank_name, amounts))
+    check_field("balances", are_valid, "must each have a valid bank name, with at most one at each bank")
+    return amounts
 
 
 def declared_from_proto(message: pb.DeclaredUser, retired: Collection[str], *, is_sandbox: bool) -> DeclaredUser:

@@ -3,6 +3,8 @@
 Nothing about progress is stored, so the answer is also right after a crash.
 """
 
+from functools import partial
+
 from google.protobuf.message import Message
 
 from interbank.v1.funding_pb2 import RunBatchRequest
@@ -13,6 +15,8 @@ from interbank.v1.bank_statement_pb2 import ImportStatementRequest, ResolveTrans
 from interbank.v1.proposal_pb2 import ProposalStep
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.bank_statement_text import list_import_steps, list_resolution_steps
+from nodes.gateway.queries.user_tasks import list_task_steps
+from nodes.gateway.registry.idempotency import KeyedRequest
 
 
 async def list_steps(request: Message, engine: PaymentEngine) -> list[ProposalStep]:
@@ -24,4 +28,6 @@ async def list_steps(request: Message, engine: PaymentEngine) -> list[ProposalSt
             return await list_import_steps(request, engine)
         case ResolveTransferRequest():
             return await list_resolution_steps(request, engine)
+    if isinstance(request, KeyedRequest):
+        return await engine.query(partial(list_task_steps, request))
     return []

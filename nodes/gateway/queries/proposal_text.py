@@ -14,7 +14,13 @@ from google.protobuf.message import Message
 from interbank.money import format_money
 from interbank.names import format_transaction_id
 from interbank.v1.account_pb2 import ChangeAccountRequest, ReversePaymentRequest
-from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest, RevokeUserMandateRequest, SecureUserRequest
+from interbank.v1.admin_pb2 import (
+    AddUserRequest,
+    ChangeUserRequest,
+    OffboardUserRequest,
+    RevokeUserMandateRequest,
+    SecureUserRequest,
+)
 from interbank.v1.api_key_pb2 import RevokeUserApiKeyRequest
 from interbank.v1.funding_pb2 import RunBatchRequest
 from interbank.v1.bank_statement_pb2 import ImportStatementRequest, ResolveTransferRequest
@@ -48,6 +54,8 @@ from nodes.gateway.queries.lookup import find_window
 from nodes.gateway.queries.mandates import find_grant
 from nodes.gateway.queries.people import load_people
 from nodes.gateway.queries.reversals import explain_decline, find_reversal, read_refundable
+from nodes.gateway.queries.user_tasks import check_balances, load_subject, require_own_login
+from nodes.gateway.registry.idempotency import check_key
 from nodes.rpc.errors import FailedPrecondition, NotFound
 from nodes.wire.codec import hold_from_proto
 
@@ -65,6 +73,10 @@ _ACCOUNT_CHANGES = {
     Kind.UNFREEZE: ("Unfreeze {account}", "The account can send and receive money again."),
     Kind.CLOSE: ("Close {account}", "The account can never send or receive money again. This cannot be undone."),
 }
+_ERASURE = (
+    "The user's password and passkeys are erased, the user's API keys, webhook endpoints and granted mandates"
+    " are revoked, and the user's open payment requests are cancelled. This cannot be undone."
+)
 _ROLES = {
     Role.CUSTOMER: "customer, who pays from their own accounts",
     Role.OPERATOR: "operator, who can change users and accounts",
@@ -103,7 +115,9 @@ async def describe_request(  # noqa: PLR0911 - one return for each type of reque
         case ChangeUserRequest():
             return await _describe_user_change(request, user, engine, currency)
         case SecureUserRequest():
-            return _describe_securing(request)
+            return await _describe_replacement(request, engine) if request.invite else _describe_securing(request)
+        case OffboardUserRequest():
+            return await _describe_offboarding(request, engine, currency)
         case RevokeUserApiKeyRequest():
             return await _describe_key_revocation(request, engine)
         case RevokeUserMandateRequest():
@@ -185,7 +199,10 @@ async def _describe_new_user(
     request: AddUserRequest, known: User | None, engine: PaymentEngine, currency: str
 ) -> Description:
     name, role = codec.parse_name(request.name), codec.parse_role(request.role)
-    if known:
+    codec.check_float(request)
+    if known and (await engine.query(partial(check_key, request))).begun:
+        await engine.query(partial(load_subject, request))
+    elif known:
         raise FailedPrecondition(
             f"there is already a user {name}, and user names cannot be reused: choose another name"
         )
@@ -198,7 +215,12 @@ async def _describe_new_user(
     common = list(_describe_common_fields(request, None, currency))
     linked = await _describe_linked_accounts(name, request, engine)
     details = [("User", name), ("Role", _ROLES[role]), *login, *linked, *common]
-    return Description(f"Add the {role.name.lower()} {name}", details)
+    kind = "cashier" if request.merchant.is_cashier else "merchant" if request.merchant.name else role.name.lower()
+    if not request.float_minor:
+        return Description(f"Add the {kind} {name}", details)
+    amount = format_money(request.float_minor, currency)
+    details.insert(-1, ("Float", f"{amount} is deposited. The cashier can spend the money immediately."))
+    return Description(f"Add the {kind} {name}, and deposit a float of {amount}", details)
 
 
 async def _describe_linked_accounts(
@@ -288,7 +310,7 @@ async def _describe_new_contact(request: ChangeUserRequest, user: User, engine: 
     return [(CONTACT_LABEL, f"{new or 'Erased'} (before: {old or 'none'})")]
 
 
-def _describe_link(request: AddUserRequest | ChangeUserRequest) -> _Detail:
+def _describe_link(request: AddUserRequest | ChangeUserRequest | SecureUserRequest) -> _Detail:
     return (
         "Activation link",
         f"{request.actor} receives a link, and the approver receives a code. Anyone who has both can log in as"
@@ -345,18 +367,49 @@ def _describe_common_fields(
 
 def _describe_securing(request: SecureUserRequest) -> Description:
     name = codec.parse_name(request.name)
-    effect = (
-        "The user's password and passkeys are erased, the user's API keys, webhook endpoints and granted mandates"
-        " are revoked, and the user's open payment requests are cancelled. This cannot be undone."
-    )
     status = "The user is already disabled, and stays disabled whether you accept or reject this proposal."
     details = [
         ("User", name),
         ("Status", status),
-        ("Effect", effect),
+        ("Effect", _ERASURE),
         ("Reason", codec.parse_reason(request.reason)),
     ]
     return Description(f"Erase the credentials of {name}, who is now locked out", details)
+
+
+async def _describe_replacement(request: SecureUserRequest, engine: PaymentEngine) -> Description:
+    user, _ = await engine.query(partial(load_subject, request))
+    require_own_login(user)
+    details = [
+        ("User", user.name),
+        *await engine.query(partial(_describe_names, user.name)),
+        ("Status", "The user is locked out now. If you accept, the user is enabled again."),
+        ("Effect", _ERASURE),
+        _describe_link(request),
+        ("Reason", codec.parse_reason(request.reason)),
+    ]
+    return Description(f"Replace the login of {user.name}", details)
+
+
+async def _describe_offboarding(request: OffboardUserRequest, engine: PaymentEngine, currency: str) -> Description:
+    name, amounts = codec.parse_name(request.name), codec.balances_from_proto(request.balances)
+    await check_balances(request, engine)
+    effect = (
+        "The accounts are closed, the user can no longer log in, and the name is erased. This cannot be undone."
+        " If a balance changes before you accept, nothing happens."
+    )
+    details = [
+        ("User", name),
+        *await engine.query(partial(_describe_names, name)),
+        *(
+            ("Withdrawal", f"{format_money(minor, currency)} from {name}@{bank}")
+            for bank, minor in amounts.items()
+        ),
+        ("Effect", effect),
+        ("Reason", codec.parse_reason(request.reason)),
+    ]
+    total = format_money(sum(amounts.values()), currency)
+    return Description(f"Let {name} leave, and withdraw {total}", details)
 
 
 async def _describe_key_revocation(request: RevokeUserApiKeyRequest, engine: PaymentEngine) -> Description:

@@ -1,4 +1,4 @@
-"""Recognizes a repeated request to add, change or secure a user, and refuses any other reuse of its key.
+"""Recognizes a repeated request to add, change, secure or offboard a user, and refuses any other reuse of its key.
 
 All operators, users and methods share one space of keys. A key is stored in the user record that its request
 wrote. Those records are never deleted, so a key survives everything that the change itself survives.
@@ -10,15 +10,16 @@ from typing import NamedTuple
 
 from google.protobuf.json_format import MessageToDict
 from msgspec import json
+from msgspec.structs import replace
 
 from interbank.names import fold_user
-from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest, SecureUserRequest
-from nodes.core.registry import Fingerprint, User
+from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest, OffboardUserRequest, SecureUserRequest
+from nodes.core.registry import Fingerprint, Task, User
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.codecs.admin import KEY_RULE, check_field, is_key
 from nodes.rpc.errors import idempotency_conflict
 
-KeyedRequest = AddUserRequest | ChangeUserRequest | SecureUserRequest
+KeyedRequest = AddUserRequest | ChangeUserRequest | SecureUserRequest | OffboardUserRequest
 
 
 class KeyUse(NamedTuple):
@@ -28,6 +29,13 @@ class KeyUse(NamedTuple):
     """The value to store with the request's change, or None if the request has no key."""
     earlier: User | None
     """The record that the same request wrote earlier, or None if the request is not a repeat."""
+    begun: User | None = None
+    """The newest record that the same request wrote while some of its steps were left, if there is one."""
+
+    @property
+    def partial_fingerprint(self) -> Fingerprint | None:
+        """The value to store with a step that is not the last, so that a repeat does not appear to be finished."""
+        return self.fingerprint and replace(self.fingerprint, is_partial=True)
 
     def is_superseded(self, user: User) -> bool:
         """Return whether the request is a repeat, and the user's credentials have changed since it first ran.
@@ -44,6 +52,7 @@ async def check_key(request: KeyedRequest, state: GatewayState) -> KeyUse:
     """
     check_field("idempotency_key", is_key(request.idempotency_key), KEY_RULE)
     if not request.idempotency_key:
+        check_field("idempotency_key", not _task_of(request), "is required for a request that has several steps")
         return KeyUse(None, None)
     fingerprint = _fingerprint(request)
     records = await state.store.registry.find_key_uses(fingerprint.key)
@@ -53,7 +62,17 @@ async def check_key(request: KeyedRequest, state: GatewayState) -> KeyUse:
             "this idempotency key was already used for a different request, so nothing was changed:"
             " use a new key, or reload the form",
         )
-    return KeyUse(fingerprint, next((user for user in records if user.fingerprint == fingerprint), None))
+    use = KeyUse(fingerprint, next((user for user in records if user.fingerprint == fingerprint), None))
+    begun = (user for user in reversed(records) if user.fingerprint == use.partial_fingerprint)
+    return use._replace(begun=next(begun, None))
+
+
+def _task_of(request: KeyedRequest) -> Task | None:
+    if isinstance(request, SecureUserRequest) and request.invite:
+        return Task.REPLACE_LOGIN
+    if isinstance(request, AddUserRequest) and request.float_minor:
+        return Task.ADD_CASHIER
+    return Task.OFFBOARD if isinstance(request, OffboardUserRequest) else None
 
 
 def _fingerprint(request: KeyedRequest) -> Fingerprint:
@@ -61,4 +80,5 @@ def _fingerprint(request: KeyedRequest) -> Fingerprint:
     fields = MessageToDict(request, preserving_proto_field_name=True)
     fields |= {"name": fold_user(request.name), "actor": "", "operator_password": ""}
     key, content = request.idempotency_key.encode(), json.encode([request.DESCRIPTOR.name, fields], order="sorted")
-    return Fingerprint(sha256(key).hexdigest()[:32], hmac.new(key, content, sha256).hexdigest()[:32])
+    digests = sha256(key).hexdigest()[:32], hmac.new(key, content, sha256).hexdigest()[:32]
+    return Fingerprint(*digests, task=_task_of(request))

@@ -45,7 +45,10 @@ PAGES = (
     "/settlement/{}",
     "/to/{}",
     "/users",
+    "/users/_new/{}",
     "/users/{}",
+    "/users/{}/leave",
+    "/users/{}/lost-phone",
 )
 """The console's pages, besides the approval page. Each ``{}`` stands for a name or an ID."""
 

@@ -19,6 +19,7 @@ from nodes.web.staff import (
     proposals,
     reversals,
     settlement,
+    user_tasks,
     users,
 )
 from nodes.web.staff.demo_load import DemoLoad
@@ -34,6 +35,7 @@ _STAFF_SCREENS = Screens(
             chaos,
             accounts,
             users,
+            user_tasks,
             settlement,
             payments,
             reversals,

@@ -31,7 +31,7 @@ from nodes.web.staff.people import load_money
 
 _PAGE_SIZE = 50
 
-_Name = Annotated[str, BeforeValidator(fold_user)]
+UserName = Annotated[str, BeforeValidator(fold_user)]
 
 router = APIRouter(prefix="/users")
 
@@ -97,12 +97,14 @@ class _Change(BaseModel):
         texts = self.openings
         if self.verb == "open" and not texts:
             raise InvalidArgument("choose a bank and enter an opening balance, which may be 0")
-        return {bank: _parse_amount(f"opening balance at {bank}", text, currency) for bank, text in texts.items()}
+        return {
+            bank: parse_field_amount(f"opening balance at {bank}", text, currency) for bank, text in texts.items()
+        }
 
     def limits(self, currency: str) -> dict[str, int | None]:
         """Return both limits by field. Raises `InvalidArgument`."""
         return {
-            name: _parse_amount(f"limit {name.replace('_', ' ')}", text, currency) if text else None
+            name: parse_field_amount(f"limit {name.replace('_', ' ')}", text, currency) if text else None
             for name, text in (("per_payment", self.per_payment), ("per_day", self.per_day))
         }
 
@@ -116,7 +118,8 @@ class _Change(BaseModel):
             raise InvalidArgument(str(error)) from error
 
 
-def _parse_amount(field: str, text: str, currency: str) -> int:
+def parse_field_amount(field: str, text: str, currency: str) -> int:
+    """Return a typed amount in minor units. Raises `InvalidArgument`, whose message begins with ``field``."""
     try:
         return parse_amount(text, currency)
     except ValueError as error:
@@ -135,7 +138,7 @@ def _preview(console: Console, change: _Change) -> dict[str, object]:
 
 
 class _NewUser(_Change):
-    name: _Name = ""
+    name: UserName = ""
 
 
 @router.get("/_new")  # no user's name starts with _
@@ -170,7 +173,7 @@ async def show_user(
     request: Request,
     console: CurrentConsole,
     session: CurrentSession,
-    name: _Name,
+    name: UserName,
     change: Annotated[_Shown, Query()],
 ) -> Response:
     """Show a user. If the query selects a change, also explain its effect and show the form to confirm it."""
@@ -207,7 +210,7 @@ async def change_user(
     request: Request,
     console: CurrentConsole,
     session: CurrentSession,
-    name: _Name,
+    name: UserName,
     order: Annotated[_Order, Form()],
 ) -> Response:
     """Submit a change to a user once.

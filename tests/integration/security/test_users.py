@@ -22,6 +22,7 @@ REQUESTS = {
     "ChangeUser": pb.ChangeUserRequest(name="eve", role=Role.OPERATOR, **WHY),
     "ListUsers": pb.ListUsersRequest(),
     "SecureUser": pb.SecureUserRequest(name="bob", **WHY),
+    "OffboardUser": pb.OffboardUserRequest(name="bob", idempotency_key="1", **WHY),
     "ListUserMandates": pb.ListUserMandatesRequest(user="bob"),
     "RevokeUserMandate": pb.RevokeUserMandateRequest(user="bob", **WHY),
 }

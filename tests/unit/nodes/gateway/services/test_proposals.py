@@ -365,7 +365,7 @@ EXAMPLES = {
     ),
     "AddUser": (
         _USER | {"name": "new", "role": Role.CUSTOMER},
-        _USER_VARIANTS | {"name": "newer", "invite": None},
+        _USER_VARIANTS | {"name": "newer", "invite": None, "float_minor": 7},
     ),
     "ChangeUser": (
         _USER | {"name": "bob"},
@@ -375,7 +375,11 @@ EXAMPLES = {
         | {"keep_mandates": True, "remove_passkeys": REFUSED}
         | dict.fromkeys(("remove_per_payment_limit", "remove_per_day_limit"), True),
     ),
-    "SecureUser": ({"name": "bob", "reason": "why"}, {"name": "alice", "reason": "another"}),
+    "SecureUser": ({"name": "bob", **AS_DAVE}, {"name": "alice", "reason": "another", "invite": True}),
+    "OffboardUser": (
+        {"name": "bob", "balances": [{"bank": "HDFC"}], "reason": "why"},
+        {"name": "alice", "balances.bank": "ICICI", "balances.amount_minor": 7, "reason": "another"},
+    ),
     "RevokeUserApiKey": ({"user": "alice", "reason": "why"}, {"reason": "another"}),
     "RevokeUserMandate": ({"user": "alice", "reason": "why"}, {"reason": "another"}),
     "CloseWindow": ({"number": 3}, {}),
@@ -456,8 +460,11 @@ async def test_every_field_that_takes_effect_changes_what_the_approver_reads(des
     )
     hold.kind = TRANSACTION_KIND_PAYMENT
     monkeypatch.setattr("nodes.gateway.queries.proposal_text.find_prepared", AsyncMock(return_value=hold))
+    monkeypatch.setattr("nodes.gateway.queries.proposal_text.check_balances", AsyncMock())
 
     async def read(fields):
+        if method.endswith("User"):
+            fields = fields | {"idempotency_key": uuid4().hex}
         proposal = await desk.propose(method, ParseDict(fields, GetMessageClass(input_type)()))
         await desk.call(desk.dave, "RejectProposal", id=proposal.id)
         return proposal.title, list(proposal.details)
@@ -471,7 +478,10 @@ async def test_every_field_that_takes_effect_changes_what_the_approver_reads(des
         fields = with_field(usual, path, refused.get(path, True) if value is REFUSED else value)
         if method == "AddUser" and path in ("subject", "invite"):  # each takes the place of the other
             fields |= {"subject": "mine", "invite": None}
-        if value is REFUSED:
+        if path == "float_minor":  # only a cashier has a float
+            fields = with_field(fields, "merchant.is_cashier", True)
+            assert await read(fields) != await read(fields | {path: 8})
+        elif value is REFUSED:
             with pytest.raises(InvalidArgument):
                 await read(fields)
         else:
@@ -524,6 +534,7 @@ KEYED = [
     ("ChangeUser", {"name": "bob", "remove_per_day_limit": True, **AS_DAVE}),  # This changes nothing.
     ("ChangeUser", {"name": "eve", "role": Role.CUSTOMER, **AS_DAVE}),
     ("SecureUser", {"name": "bob", "reason": "why"}),
+    ("OffboardUser", {"name": "alice", "reason": "why"}),
 ]
 
 
