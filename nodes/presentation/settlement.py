@@ -22,7 +22,11 @@ ACCOUNT_COLUMNS = (
     "closing_balance",
     "currency",
     "note",
+    "name",
+    "refunds",
+    "payouts",
 )
+"""New columns go last, because people's spreadsheets refer to the others by position."""
 WINDOW_COLUMNS = (
     "window",
     "state",
@@ -107,9 +111,19 @@ def accounts_to_rows(number: int, page: pb.ListWindowAccountsResponse) -> Iterat
     """Yield the `ACCOUNT_COLUMNS` of each account on a page of the window ``number``."""
     for row in page.accounts:
         figures = row.opening_minor, row.in_minor, row.out_minor, row.closing_minor
-        amounts = [Amount(int(minor) if minor else None, page.currency) for minor in figures]
+        parts = row.refunds_minor, row.withdrawals_minor
+        amounts = [Amount(int(minor) if minor else None, page.currency) for minor in figures + parts]
         note = "retired_bank" if row.is_bank_retired else "own_ledger" if row.has_own_ledger else ""
-        yield number, row.account, row.account.partition("@")[2], row.merchant_name, *amounts, page.currency, note
+        owner = row.account, row.account.partition("@")[2], row.merchant_name
+        yield (
+            number,
+            *owner,
+            *amounts[:4],
+            page.currency,
+            note,
+            row.merchant_name or row.display_name,
+            *amounts[4:],
+        )
 
 
 def summary_to_row(window: pb.Window, zone: tzinfo) -> Row:

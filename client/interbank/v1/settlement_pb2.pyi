@@ -389,17 +389,21 @@ class ListWindowAccountsRequest(google.protobuf.message.Message):
 
     NUMBER_FIELD_NUMBER: builtins.int
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    MERCHANTS_ONLY_FIELD_NUMBER: builtins.int
     number: builtins.int
     """The number of the window. Required."""
     page_token: builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
+    merchants_only: builtins.bool
+    """If true, only the accounts of users who are merchants now are returned."""
     def __init__(
         self,
         *,
         number: builtins.int = ...,
         page_token: builtins.str = ...,
+        merchants_only: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["number", b"number", "page_token", b"page_token"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["merchants_only", b"merchants_only", "number", b"number", "page_token", b"page_token"]) -> None: ...
 
 Global___ListWindowAccountsRequest: typing_extensions.TypeAlias = ListWindowAccountsRequest
 
@@ -445,6 +449,10 @@ class WindowAccount(google.protobuf.message.Message):
     CLOSING_MINOR_FIELD_NUMBER: builtins.int
     HAS_OWN_LEDGER_FIELD_NUMBER: builtins.int
     IS_BANK_RETIRED_FIELD_NUMBER: builtins.int
+    REFUNDS_MINOR_FIELD_NUMBER: builtins.int
+    WITHDRAWALS_MINOR_FIELD_NUMBER: builtins.int
+    DISPLAY_NAME_FIELD_NUMBER: builtins.int
+    IS_CASHIER_FIELD_NUMBER: builtins.int
     account: builtins.str
     """The account, written as `user@BANK`."""
     merchant_name: builtins.str
@@ -463,6 +471,14 @@ class WindowAccount(google.protobuf.message.Message):
     """True if the account's bank keeps its own ledger, and has not been retired."""
     is_bank_retired: builtins.bool
     """True if the account's bank has left the cluster by now."""
+    refunds_minor: builtins.str
+    """The part of `out_minor` that the account refunded to its payers, including an operator's reversals."""
+    withdrawals_minor: builtins.str
+    """The part of `out_minor` that operators withdrew from the account."""
+    display_name: builtins.str
+    """The owner's current display name. It is empty if the owner has none."""
+    is_cashier: builtins.bool
+    """True if the owner is a merchant who is marked as a cashier now."""
     def __init__(
         self,
         *,
@@ -474,8 +490,12 @@ class WindowAccount(google.protobuf.message.Message):
         closing_minor: builtins.str = ...,
         has_own_ledger: builtins.bool = ...,
         is_bank_retired: builtins.bool = ...,
+        refunds_minor: builtins.str = ...,
+        withdrawals_minor: builtins.str = ...,
+        display_name: builtins.str = ...,
+        is_cashier: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "closing_minor", b"closing_minor", "has_own_ledger", b"has_own_ledger", "in_minor", b"in_minor", "is_bank_retired", b"is_bank_retired", "merchant_name", b"merchant_name", "opening_minor", b"opening_minor", "out_minor", b"out_minor"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "closing_minor", b"closing_minor", "display_name", b"display_name", "has_own_ledger", b"has_own_ledger", "in_minor", b"in_minor", "is_bank_retired", b"is_bank_retired", "is_cashier", b"is_cashier", "merchant_name", b"merchant_name", "opening_minor", b"opening_minor", "out_minor", b"out_minor", "refunds_minor", b"refunds_minor", "withdrawals_minor", b"withdrawals_minor"]) -> None: ...
 
 Global___WindowAccount: typing_extensions.TypeAlias = WindowAccount
 

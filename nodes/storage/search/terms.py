@@ -111,6 +111,11 @@ def by_user(user: str, bank: str = "") -> Clause:
     return Lookup((_PAYER, user), payer_bank=bank), Lookup((_PAYEE, user), payee_bank=bank)
 
 
+def by_payers(users: Iterable[str]) -> Clause:
+    """Select the decisions in which one of the users is the payer, from the history of that user."""
+    return tuple(Lookup((_PAYER, user)) for user in users)
+
+
 def by_payee(user: str) -> Clause:
     """Like `by_user`, but without the decisions in which the user is only the payer."""
     return (Lookup((_PAYEE, user)),)

@@ -1,11 +1,12 @@
 """The Settlement screen: positions, net debit caps, and the windows that an operator closes and settles."""
 
+from collections.abc import AsyncIterator
 from typing import Annotated, Any
 from zoneinfo import ZoneInfo
 
 from fastapi import APIRouter, Form, Path, Query, Request, Response
 
-from interbank import ClientError
+from interbank import ClientError, DeadlineExceeded, Unavailable
 from interbank.csv_writer import Dialect
 from interbank.deadlines import deadlines
 from interbank.feed import STATEMENT_TIMEOUT_S
@@ -104,6 +105,29 @@ async def export_windows(
     return await download_csv("windows", WINDOW_COLUMNS, pages(), dialect)
 
 
+async def _read_accounts(
+    console: StaffConsole, session: Session, query: pb.ListWindowAccountsRequest, timeout_s: float
+) -> AsyncIterator[pb.ListWindowAccountsResponse]:
+    while True:
+        listed = await session.call(
+            console, lambda gateway: gateway.settlement.ListWindowAccounts, query, timeout_s
+        )
+        yield listed
+        if not listed.next_page_token:
+            return
+        query.page_token = listed.next_page_token
+
+
+async def read_stalls(
+    console: StaffConsole, session: Session, number: int, timeout_s: float
+) -> list[pb.WindowAccount]:
+    """Return a window's figures for the merchants who are not cashiers, by name. Raises `ClientError`."""
+    query = pb.ListWindowAccountsRequest(number=number, merchants_only=True)
+    pages = _read_accounts(console, session, query, timeout_s)
+    stalls = [row async for listed in pages for row in listed.accounts if row.merchant_name and not row.is_cashier]
+    return sorted(stalls, key=lambda stall: stall.merchant_name.casefold())
+
+
 @router.get("/{number}/export")
 async def export_window(
     console: CurrentStaffConsole, session: CurrentSession, number: Number, dialect: Dialect = "standard"
@@ -112,14 +136,8 @@ async def export_window(
 
     async def pages() -> RowPages:
         query = pb.ListWindowAccountsRequest(number=number)
-        while True:
-            listed = await session.call(
-                console, lambda gateway: gateway.settlement.ListWindowAccounts, query, STATEMENT_TIMEOUT_S
-            )
+        async for listed in _read_accounts(console, session, query, STATEMENT_TIMEOUT_S):
             yield accounts_to_rows(number, listed)
-            if not listed.next_page_token:
-                return
-            query.page_token = listed.next_page_token
 
     found = await session.call(
         console, lambda gateway: gateway.settlement.GetWindow, pb.GetWindowRequest(number=number)
@@ -139,7 +157,12 @@ async def window(
         pb.GetWindowRequest(number=number, include_balances=True),
         deadlines.slow_call_s,
     )
-    return page(request, "settlement_window.html.j2", window=report_to_json(found.window, found.balances))
+    try:
+        stalls = await read_stalls(console, session, number, deadlines.slow_call_s)
+    except (Unavailable, DeadlineExceeded):  # The banks must be able to settle without the stalls' figures.
+        stalls = None
+    report = report_to_json(found.window, found.balances)
+    return page(request, "settlement_window.html.j2", window=report, stalls=stalls)
 
 
 @router.post("/{number}/close")

@@ -1,5 +1,6 @@
 """A window's accounts add up, continue those of the previous window, and agree with the banks' ledgers."""
 
+import dataclasses
 from collections import Counter
 from random import Random
 from types import SimpleNamespace
@@ -13,7 +14,7 @@ from interbank.v1 import settlement_pb2 as pb
 from interbank.v1.bank_pb2 import GetBalancesResponse
 from nodes.core.followups import capture_of, refund_of
 from nodes.core.models import Kind
-from nodes.core.registry import Bank, DeclaredUser
+from nodes.core.registry import Bank, DeclaredUser, Merchant
 from nodes.core.roles import Role
 from nodes.gateway.queries import window_accounts
 from nodes.recovery.rules import recover_windows
@@ -34,6 +35,7 @@ def cluster(tmp_path, monkeypatch):
     cluster = InProcessCluster(tmp_path)
     listed = {"alice": BANKS, "bob": BANKS, "carol": ["SBI"], "dave": ["SBI"]}
     users = [DeclaredUser(name, Role.CUSTOMER, "", accounts=dict.fromkeys(at, 0)) for name, at in listed.items()]
+    users[1] = dataclasses.replace(users[1], merchant=Merchant("Bob's Bar"))
     run_without_loop(seed_registry(cluster.gateway.store, users, map(Bank, BANKS), cluster.gateway.chain))
 
     async def get_balances(user):
@@ -44,14 +46,14 @@ def cluster(tmp_path, monkeypatch):
     cluster.stop()
 
 
-def read(cluster, number, page_token="", between_pages=lambda: None):
+def read(cluster, number, page_token="", between_pages=lambda: None, **fields):
     def query(function):
         return function(cluster.gateway)
 
     banks = SimpleNamespace(connections=cluster.connections, is_allowed=cluster.connections.__contains__)
     engine, rows = SimpleNamespace(query=query, read=query, banks=banks), []
     while True:
-        request = pb.ListWindowAccountsRequest(number=number, page_token=page_token)
+        request = pb.ListWindowAccountsRequest(number=number, page_token=page_token, **fields)
         page = run_without_loop(window_accounts.list_window_accounts(engine, request))
         rows += page.accounts
         if not (page_token := page.next_page_token):
@@ -100,6 +102,31 @@ def test_every_figure_is_what_the_ledgers_showed_even_if_the_clock_went_back(clu
         settle(cluster, close(cluster))
     for number, rows in enumerate(expected, 1):
         assert {name: figures(row) for name, row in read(cluster, number).items()} == rows
+
+
+def test_refunds_and_withdrawals_are_told_apart_and_count_only_if_committed_in_the_window(cluster):
+    for scale in 1, 2:
+        paid = payment(50)
+        refunds = [refund_of(paid, new_id(), minor * scale) for minor in (1, 2, 4, 999)]
+        withdrawals = [order(Kind.WITHDRAWAL, "bob", minor * scale) for minor in (10, 9999)]
+        for step in paid, *refunds, *(replace(it, payer_bank="HDFC", payee_bank="HDFC") for it in withdrawals):
+            cluster.submit(step)
+        close(cluster)
+    for scale in 1, 2:
+        assert {
+            name: (int(row.out_minor), int(row.refunds_minor), int(row.withdrawals_minor))
+            for name, row in read(cluster, scale).items()
+            if row.out_minor != "0"
+        } == {"alice@ICICI": (50, 0, 0), "bob@HDFC": (17 * scale, 7 * scale, 10 * scale)}
+
+
+@pytest.mark.parametrize("step_users", [1, 25])
+def test_the_merchants_alone_have_the_same_rows_as_in_the_whole_report(cluster, monkeypatch, step_users):
+    monkeypatch.setattr(window_accounts, "_STEP_USERS", step_users)
+    cluster.pay(5)
+    expected = {name: row for name, row in read(cluster, 1).items() if row.merchant_name == "Bob's Bar"}
+    assert expected["bob@HDFC"].in_minor == "5"
+    assert read(cluster, 1, merchants_only=True) == expected
 
 
 def test_the_open_window_balances_although_payments_arrive_between_its_pages(cluster):
