@@ -8,7 +8,7 @@ from fastapi import APIRouter, Depends, Request, Response
 
 from interbank import NotFound
 from interbank.names import TRANSACTION_ID_RULE, is_payment_id, parse_transaction_id
-from interbank.v1 import checkout_pb2, operator_pb2, payment_pb2
+from interbank.v1 import admin_pb2, checkout_pb2, operator_pb2, payment_pb2
 from nodes.core.kinds import GATEWAY_ONLY, REFUNDABLE, WITHOUT_POSTING
 from nodes.core.models import Kind, Outcome, Reason
 from nodes.http_server.problems import invalid_request
@@ -87,6 +87,7 @@ async def _describe(console: Console, session: Session, trace: operator_pb2.Paym
         "order": await _read_own_request(console, session, trace.payment.request_transaction_id),
         "merchant_name": trace.merchant_name,
         "other_name": trace.merchant_name or trace.person_name,
+        "party_names": {} if session.role == "customer" else await _name_parties(console, session, trace.payment),
         "evidence": evidence,
         "payment": trace.payment,
         "may_reverse": session.role == "operator" and reversible_minor(trace.payment) > 0,
@@ -98,6 +99,17 @@ async def _describe(console: Console, session: Session, trace: operator_pb2.Paym
         "timeline": [] if session.role == "customer" else make_timeline(evidence),
         **NAMES,
     }
+
+
+async def _name_parties(console: Console, session: Session, payment: payment_pb2.Payment) -> dict[str, str]:
+    """Map the payer's and the payee's account to the owner's merchant name or display name, for staff."""
+    names = {}
+    for account in {payment.payer_account, payment.payee_account}:
+        if owner := account.partition("@")[0]:  # A bank's own account has none.
+            query = admin_pb2.ListUsersRequest(prefix=owner, page_size=1)
+            listed = await session.call(console, lambda gateway: gateway.admin.ListUsers, query)
+            names |= {account: it.merchant.name or it.display_name for it in listed.users if it.name == owner}
+    return names
 
 
 async def _read_own_request(

@@ -1,6 +1,7 @@
 """The Overview screen, and the live view of the cluster that it shares with the Chaos screen."""
 
 import time
+import re
 from datetime import UTC, datetime
 from typing import Any
 
@@ -94,7 +95,7 @@ def _describe(console: StaffConsole) -> dict[str, Any]:
         "in_doubt": count_in_doubt(monitor.nodes),
         "backup_age": describe_backup(monitor.nodes),
         "shipment_age": describe_shipment(monitor.nodes),
-        "warnings": list_warnings(monitor.nodes),
+        "warnings": [(text, _without_commands(text)) for text in list_warnings(monitor.nodes)],
         "own_ledgers": {
             node.node: describe_own_ledger(node.counters["own_ledger"])
             for node in leaders(monitor.nodes)
@@ -108,6 +109,11 @@ def _describe(console: StaffConsole) -> dict[str, Any]:
         ],
         "affected": _list_affected(console, now),
     }
+
+
+def _without_commands(warning: str) -> str:
+    """Return the part of a warning before the first clause that quotes a command."""
+    return re.split(r"[:;.,] (?:(?![:;.,] )[^`])*`", warning, maxsplit=1)[0]
 
 
 def _list_affected(console: StaffConsole, now: float) -> list[tuple[DemoPayment, Fault]]:
