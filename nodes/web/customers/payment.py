@@ -108,7 +108,8 @@ async def _name_parties(console: Console, session: Session, payment: payment_pb2
         if owner := account.partition("@")[0]:  # A bank's own account has none.
             query = admin_pb2.ListUsersRequest(prefix=owner, page_size=1)
             listed = await session.call(console, lambda gateway: gateway.admin.ListUsers, query)
-            names |= {account: it.merchant.name or it.display_name for it in listed.users if it.name == owner}
+            if listed.users and (user := listed.users[0]).name == owner:
+                names[account] = user.merchant.name or user.display_name
     return names
 
 
