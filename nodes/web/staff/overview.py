@@ -1,7 +1,7 @@
 """The Overview screen, and the live view of the cluster that it shares with the Chaos screen."""
 
-import time
 import re
+import time
 from datetime import UTC, datetime
 from typing import Any
 

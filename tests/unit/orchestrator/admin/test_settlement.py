@@ -116,7 +116,8 @@ def test_a_window_that_is_settled_in_part_fails_and_shows_who_has_yet_to_pay(run
 
 def test_an_export_replaces_its_file_only_when_it_is_complete(tmp_path, monkeypatch):
     def list_pages(number):
-        row = {"account": "cafe@UNI", "in_minor": "350", "out_minor": "0", "has_own_ledger": True}
+        row = {"account": "cafe@UNI", "in_minor": "350", "has_own_ledger": True}
+        row |= {"out_minor": "30", "refunds_minor": "10", "withdrawals_minor": "20", "display_name": "Jo"}
         yield settlement_pb2.ListWindowAccountsResponse(accounts=[row], currency="EUR")
         if number == 2:
             raise Unavailable("the gateway has stopped")
@@ -129,4 +130,5 @@ def test_an_export_replaces_its_file_only_when_it_is_complete(tmp_path, monkeypa
         arguments = ["export", number, str(target), "--dialect=de", "--file", str(config)]
         assert CliRunner().invoke(settlement, arguments).exit_code == exit_code
     assert list(path.parent.iterdir()) == [path]
-    assert path.read_text().replace('"', "").splitlines()[1:] == ["1;cafe@UNI;UNI;;;3,50;0,00;;EUR;own_ledger"]
+    [_, row] = path.read_text().replace('"', "").splitlines()
+    assert row == "1;cafe@UNI;UNI;;;3,50;0,30;;EUR;own_ledger;Jo;0,10;0,20"

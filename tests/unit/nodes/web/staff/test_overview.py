@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from interbank.v1.payment_pb2 import PayRequest
 from nodes.web.staff.demo_load import DemoPayment
 from nodes.web.staff.monitor import Fault
-from nodes.web.staff.overview import _list_affected
+from nodes.web.staff.overview import _list_affected, _without_commands
 
 
 def test_missed_health_checks_do_not_displace_the_payments_that_a_kill_has_delayed():
@@ -19,3 +19,9 @@ def test_missed_health_checks_do_not_displace_the_payments_that_a_kill_has_delay
         config=SimpleNamespace(banks=["HDFC", "ICICI"]),
     )
     assert (delayed[0], kill) in _list_affected(console, 30)
+
+
+def test_a_warning_is_cut_before_the_clause_that_quotes_a_command():
+    problem = "gateway: cannot check the ledgers: no response from 10.0.0.1, or from SBI"
+    for advice in "", "; run `cluster audit`", ": run `cluster certs renew`, and then `cluster up`":
+        assert _without_commands(problem + advice) == problem
