@@ -43,6 +43,7 @@ PAGES = (
     "/send",
     "/settlement",
     "/settlement/{}",
+    "/settlement/{}/payouts",
     "/to/{}",
     "/users",
     "/users/_new/{}",
