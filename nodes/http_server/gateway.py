@@ -20,6 +20,7 @@ from interbank.v1 import (
     checkout_pb2_grpc,
     feed_pb2_grpc,
     file_pb2_grpc,
+    funding_pb2_grpc,
     oidc_pb2_grpc,
     operator_pb2_grpc,
     passkey_pb2,
@@ -91,6 +92,7 @@ class Stubs:
         self.feed = feed_pb2_grpc.FeedServiceStub(channel)
         self.operator = operator_pb2_grpc.OperatorServiceStub(channel)
         self.accounts = account_pb2_grpc.AccountServiceStub(channel)
+        self.funding = funding_pb2_grpc.FundingServiceStub(channel)
         self.admin = admin_pb2_grpc.AdminServiceStub(channel)
         self.api_keys = api_key_pb2_grpc.ApiKeyServiceStub(channel)
         self.api_key_admin = api_key_pb2_grpc.ApiKeyAdminServiceStub(channel)

@@ -18,7 +18,6 @@ from interbank import ClientError, FailedPrecondition, PermissionDenied, Unauthe
 from interbank.csv_writer import Amount, Dialect, Row
 from interbank.deadlines import deadlines
 from interbank.feed import STATEMENT_TIMEOUT_S
-from interbank.money import PAYMENT_MAX
 from interbank.v1 import funding_pb2 as pb
 from interbank.v1 import operator_pb2, proposal_pb2, settlement_pb2
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, TRANSACTION_KIND_WITHDRAWAL, Payment
@@ -73,14 +72,14 @@ class Payout:
     @property
     def payable_minor(self) -> int:
         """The part of `owed_minor` that can be withdrawn now."""
-        return 0 if self.result.error else min(self.owed_minor, self.result.row.amount_minor, PAYMENT_MAX)
+        return 0 if self.result.error else min(self.owed_minor, self.result.row.amount_minor)
 
 
 def _to_batch(number: int, amounts_minor: Mapping[str, int]) -> pb.FundingBatch:
     """Return the withdrawals of an amount from each account. The form of the row IDs must never change."""
     batch = pb.FundingBatch(kind=TRANSACTION_KIND_WITHDRAWAL, key=f"payout-window-{number}")
     for line, (account, amount_minor) in enumerate(amounts_minor.items(), 1):
-        row_id, reason = f"payout/{number}/{account}".casefold(), _REASON.format(number)
+        row_id, reason = f"payout/{number}/{account}", _REASON.format(number)
         batch.rows.add(line=line, account=account, amount_minor=amount_minor, reason=reason, row_id=row_id)
     return batch
 
