@@ -116,6 +116,7 @@ class Counters(TypedDict, total=False):
     rejections: list[_Rejections]
     second_approver: bool
     waiting_proposals: int
+    newest_proposal_us: int
     # A bank.
     in_doubt: int
     oldest_in_doubt_ms: int

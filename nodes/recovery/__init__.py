@@ -14,7 +14,7 @@ replaces. Start reading at `roll_forward`:
     rescue         adds the later transactions that surviving ledgers prove, and drops the incomplete ones
     rules          derives the gateway's records from the banks' records, without any I/O
     point_in_time  goes back to an earlier time, keeping only the access that existed both then and at the end
-    access         ends the sessions and activation links
+    access         ends the sessions, proposals and activation links
     truncation     records that outcomes may have been lost, so that webhook endpoints are told
     old_endpoints  takes the webhook endpoints of release 2.0 from a backup
     in_place       recovers a deployed gateway on its own volumes

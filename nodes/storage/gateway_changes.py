@@ -37,6 +37,13 @@ class SessionChanges(Record, frozen=True):
     created: Collection[Session] = ()
 
 
+class ProposalRow(Record, frozen=True):
+    """An encrypted proposal (`nodes.gateway.auth.proposal_store`)."""
+
+    id: str
+    sealed: bytes
+
+
 class RowChange(Record, frozen=True):
     """A change to one of the `nodes.storage.gateway_tables.TABLES`."""
 

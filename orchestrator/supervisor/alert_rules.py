@@ -5,6 +5,7 @@
   about the same problem, until the problem stays away for a day. This is known as flap damping.
 - A message is built only from a `Problem`, which has no free text. The text of a warning may quote a user, a
   payment or the output of a job, and never reaches this module.
+- A waiting proposal is announced, but is no problem: it has no end to report, and leaves the heartbeat alone.
 
 All times are durations, so neither a change of the clock nor a restart can begin or end an alert.
 """
@@ -17,6 +18,8 @@ from nodes.presentation.status import IN_DOUBT, NOT_SERVING, UNBALANCED, Problem
 
 START_FAILED = Problem("supervisor", "start_failed")
 STATUS_UNKNOWN = Problem("supervisor", "status_unknown")
+
+PROPOSAL_NOTICE = "WAITING A change needs a second operator. Open Proposals in the staff console."
 
 _QUIET_FACTOR = 5
 _QUIET_MAX_S = 6 * 3600.0
@@ -110,6 +113,38 @@ def find_news(
         and not (is_failing and problem.code == WarningCode.ALERTS_FAILING)
     ]
     return begun, [problem for problem in told if problem not in firing]
+
+
+@dataclass(frozen=True, slots=True)
+class Notices:
+    """What is remembered of the announcements of proposals."""
+
+    announced_us: int = 0
+    """The ``newest_proposal_us`` that the last announcement covered."""
+    unannounced_s: float = 0.0
+    """The time for which a newer proposal has been waiting."""
+    pause_s: float = 0.0
+    """The time until another announcement is allowed."""
+
+
+def review_proposals(
+    notices: Notices, newest_us: int | None, *, elapsed_s: float, after_s: float
+) -> tuple[Notices, bool]:
+    """Return the state after one more check, and whether to announce that proposals are waiting.
+
+    ``newest_us`` is the gateway's ``newest_proposal_us``, or None if the gateway has not reported. A proposal is
+    announced after ``after_s``, unless a colleague has accepted it by then. One announcement covers all proposals
+    so far, and the next follows no sooner than five times ``after_s`` later.
+    """
+    notices = replace(notices, pause_s=max(0.0, notices.pause_s - elapsed_s))
+    if newest_us is None:
+        return notices, False
+    if newest_us <= notices.announced_us:
+        # Going back with the gateway keeps a clock that was once ahead from hiding later proposals.
+        return replace(notices, announced_us=newest_us, unannounced_s=0.0), False
+    if notices.unannounced_s + elapsed_s < after_s or notices.pause_s:
+        return replace(notices, unannounced_s=notices.unannounced_s + elapsed_s), False
+    return Notices(newest_us, pause_s=_QUIET_FACTOR * after_s), True
 
 
 def describe(problem: Problem, *, has_ended: bool) -> str:

@@ -4,7 +4,8 @@ The daemon checks the status that it already has, and starts an `alert_sender` o
 Each service has an outbox of its own, so a service that is down neither delays nor repeats another's messages.
 Delivery is at least once: a message is repeated if the daemon dies between sending it and recording that.
 
-To announce a new condition, add a warning to the status. Nothing here needs to change.
+To announce a new problem, add a warning to the status. Nothing here needs to change. Waiting proposals are
+announced separately, because they do not make the cluster unhealthy.
 """
 
 import asyncio
@@ -26,10 +27,20 @@ from nodes.common.warning_codes import NodeWarning, WarningCode
 from nodes.control.client import Nodes
 from nodes.control.codes import EventCode
 from nodes.control.node_status import NodeStatus
-from nodes.presentation.status import Problem, find_problems
+from nodes.presentation.status import Problem, find_problems, gateway_counters
 from orchestrator.config.alert_urls import AlertUrl, AlertUrls, read_alert_urls
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.supervisor.alert_rules import START_FAILED, STATUS_UNKNOWN, History, describe, find_news, review
+from orchestrator.supervisor.alert_rules import (
+    PROPOSAL_NOTICE,
+    START_FAILED,
+    STATUS_UNKNOWN,
+    History,
+    Notices,
+    describe,
+    find_news,
+    review,
+    review_proposals,
+)
 from orchestrator.supervisor.events import RecordEvent
 from orchestrator.supervisor.process import module_command, run_command
 
@@ -89,6 +100,7 @@ class Alerter:
         self._record_event = record_event
         self._urls = AlertUrls()
         self._histories: dict[Problem, History] = {}
+        self._notices = Notices()
         self._channels: dict[str, _Channel] = {}
         self._heartbeats: dict[str, _Channel] = {}
         self._sending: set[str] = set()
@@ -100,7 +112,7 @@ class Alerter:
                 key: _Channel(**{**channel, "told": [Problem(*problem) for problem in channel["told"]]})
                 for key, channel in state["channels"].items()
             }
-            self._histories = histories
+            self._histories, self._notices = histories, Notices(**state.get("notices", {}))
         self._read_urls()
 
     async def run(self, describe_nodes: Callable[[], Nodes]) -> None:
@@ -117,6 +129,7 @@ class Alerter:
                     problems = list(find_problems(nodes, unsteady_s=unsteady_s))
                 except Exception:  # A report from another host must not be able to stop the daemon.
                     problems, silent = [STATUS_UNKNOWN], {node.node for node in nodes}
+                self._check_proposals(gateway_counters(nodes).get("newest_proposal_us"), interval_s)
                 self._check(problems, silent, interval_s)
                 for url in self._take_due_messages():
                     group.create_task(self._send_outbox(url))
@@ -168,12 +181,24 @@ class Alerter:
         for channel in self._channels.values():
             begun, ended = find_news(self._histories, channel.told, is_failing=bool(channel.error))
             for problem in (*begun, *ended):
-                now = datetime.fromtimestamp(time.time(), ZoneInfo(self._settings.time_zone))
-                channel.outbox.append(f"{now:%Y-%m-%d %H:%M %Z} {describe(problem, has_ended=problem in ended)}")
-                self._is_saved = False
+                self._post(channel, describe(problem, has_ended=problem in ended))
             channel.told = [problem for problem in (*channel.told, *begun) if problem not in ended]
         if not self._is_saved:
             self._save()
+
+    def _check_proposals(self, newest_us: int | None, elapsed_s: float) -> None:
+        self._notices, is_due = review_proposals(
+            self._notices, newest_us, elapsed_s=elapsed_s, after_s=self._settings.after_s
+        )
+        for channel in self._channels.values():
+            # While a service is down, repeated notices must not push the problems out of its outbox.
+            if is_due and not any(map(_is_notice, channel.outbox)):
+                self._post(channel, PROPOSAL_NOTICE)
+
+    def _post(self, channel: _Channel, text: str) -> None:
+        now = datetime.fromtimestamp(time.time(), ZoneInfo(self._settings.time_zone))
+        channel.outbox.append(f"{now:%Y-%m-%d %H:%M %Z} {text}")
+        self._is_saved = False
 
     def _take_due_messages(self) -> list[AlertUrl]:
         return self._take([url for url in self._urls.send_to if self._channels[url.fingerprint].outbox])
@@ -201,7 +226,10 @@ class Alerter:
         else:
             title = "all problems are resolved"
         advice = f"For details and advice, run `cluster status` {locate(self._folder)}."
-        error = await deliver(url, f"{self._settings.cluster_name}: {title}", "\n".join([*lines, "", advice]))
+        body = [*lines, "", advice]
+        if all(map(_is_notice, lines)):
+            title, body = "a proposal is waiting", lines
+        error = await deliver(url, f"{self._settings.cluster_name}: {title}", "\n".join(body))
         if not error:
             del channel.outbox[: len(lines)]
             for line in lines:
@@ -226,6 +254,7 @@ class Alerter:
         state = {
             "settings": asdict(self._settings),
             "histories": [(problem, asdict(history)) for problem, history in self._histories.items()],
+            "notices": asdict(self._notices),
             "channels": {key: asdict(channel) for key, channel in self._channels.items()},
         }
         path, content = self._folder.alert_state, json.dumps(state).encode().ljust(_STATE_BYTES)
@@ -241,6 +270,10 @@ class Alerter:
                     file.truncate()
             self._is_saved = True
         return self._is_saved
+
+
+def _is_notice(line: str) -> bool:
+    return line.endswith(PROPOSAL_NOTICE)
 
 
 def report_failed_start(folder: ClusterFolder) -> None:

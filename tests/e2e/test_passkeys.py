@@ -242,7 +242,9 @@ def test_staff_add_a_passkey_first_and_then_confirm_their_changes_with_it(cluste
     expect(page.locator("#receipt")).to_be_visible()
     assert received(cluster, "bob", "cash") == [1100]
     page.goto("/accounts/shop@HDFC?verb=freeze")
-    page.evaluate(CANCEL_ONCE)  # A protective change shows no prompt.
+    page.evaluate(CANCEL_ONCE)
+    confirm(page, "theft")
+    expect(page.locator(".passkey-problem")).to_be_visible()
     confirm(page, "theft")
     expect(page.locator("#receipt")).to_be_visible()
 

@@ -25,7 +25,7 @@ HOSTILE = "<img src=x onerror=alert(1)> {{7*7}}"
 def cluster(tmp_path_factory):
     """Add olga as the second operator, and turn the setting on while the cluster runs."""
     folder = tmp_path_factory.mktemp("cluster")
-    # With a shorter lease, a busy machine could cause a failover, which drops the proposals.
+    # With a shorter lease, a busy machine could cause a failover, which drops the activation links.
     with ReplicatedCluster(folder, is_test=True, is_web=True, has_sbi=False, lease_duration="5s") as cluster:
         file, config = cluster.folder / "users.json", cluster.folder / "cluster.yaml"
         olga = {"name": "olga", "role": "operator", "password_hash": hash_password("olga123")}
@@ -180,7 +180,7 @@ def test_the_proposer_sees_only_the_link_and_the_approver_only_the_code(cluster,
     assert [text in logs for text in ("lost phone", token, code)] == [True, False, False]
 
 
-def test_a_failover_between_the_acceptance_and_its_answer_deposits_once_and_drops_the_rest(cluster, open_page):
+def test_a_failover_between_the_acceptance_and_its_answer_deposits_once_and_keeps_the_rest(cluster, open_page):
     before, leader = balance(cluster), cluster.leader("gateway")
     (first, first_link), (second, second_link) = (propose_deposit(cluster, open_page) for _ in range(2))
     olga = open_page(cluster, "olga", first_link)
@@ -191,17 +191,19 @@ def test_a_failover_between_the_acceptance_and_its_answer_deposits_once_and_drop
         button(olga, "Accept").click()
         wait_until(is_reached, "the commit of the deposit")
         os.kill(cluster.nodes()[leader].pid, signal.SIGKILL)
-    expect(olga.locator("#answer")).to_contain_text("Not confirmed")
-    wait_until(lambda: olga.goto(first_link).status == 404, "the new leader")
-    expect(olga.locator(".notice")).to_contain_text("The change has taken effect, so do not propose it again")
+    wait_until(lambda: olga.goto(first_link).ok and button(olga, "Finish").is_visible(), "the new leader")
+    expect(olga.locator(".notice.green")).to_contain_text("has taken effect, so do not propose it again")
     assert_finished(olga)
+    button(olga, "Finish").click()
+    expect(olga.locator(".notice")).to_have_text("Accepted by olga. The change has taken effect.")
     wait_until(lambda: send_again(first).ok, "the outcome of the first deposit")
     expect(first.locator(".receipt")).to_contain_text("Deposited ₹500.00")
 
-    olga.goto(second_link)
-    expect(olga.locator(".notice")).to_contain_text("The change has not taken effect")
     send_again(second)
-    expect(second.get_by_role("link", name="View the proposal")).not_to_have_attribute("href", second_link)
+    assert proposal_link(second) == second_link
+    olga.goto(second_link)
+    button(olga, "Reject").click()
+    expect(olga.locator(".notice")).to_contain_text("Rejected by olga")
     cluster.run("up")
     assert balance(cluster) == before + 50_000
     cluster.run("audit")

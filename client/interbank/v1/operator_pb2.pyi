@@ -624,6 +624,7 @@ class GatewayStatus(google.protobuf.message.Message):
     OPENING_BANKS_FIELD_NUMBER: builtins.int
     SECOND_APPROVER_FIELD_NUMBER: builtins.int
     WAITING_PROPOSALS_FIELD_NUMBER: builtins.int
+    NEWEST_PROPOSAL_US_FIELD_NUMBER: builtins.int
     BALANCE_CHECK_DETAILS_FIELD_NUMBER: builtins.int
     UNCHECKED_BANKS_FIELD_NUMBER: builtins.int
     UNCHECKED_FOR_MS_FIELD_NUMBER: builtins.int
@@ -666,7 +667,9 @@ class GatewayStatus(google.protobuf.message.Message):
     second_approver: builtins.bool
     """True if changes that operators make at the web console need approval by a second operator."""
     waiting_proposals: builtins.int
-    """The number of proposed changes that are waiting for a second operator."""
+    """The number of proposed changes that are waiting for a second operator to accept or to finish them."""
+    newest_proposal_us: builtins.int
+    """When the newest of those proposals was made or interrupted, in Unix microseconds, or 0 if there are none."""
     balance_check_details: builtins.str
     """The totals or the differences that the most recent balance check found, as human-readable text. Unlike
     `balance_check`, it does not include the verdict.
@@ -738,11 +741,12 @@ class GatewayStatus(google.protobuf.message.Message):
         opening_banks: collections.abc.Iterable[builtins.str] | None = ...,
         second_approver: builtins.bool = ...,
         waiting_proposals: builtins.int = ...,
+        newest_proposal_us: builtins.int = ...,
         balance_check_details: builtins.str = ...,
         unchecked_banks: collections.abc.Iterable[builtins.str] | None = ...,
         unchecked_for_ms: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["balance_check", b"balance_check", "balance_check_age_ms", b"balance_check_age_ms", "balance_check_details", b"balance_check_details", "balance_check_error", b"balance_check_error", "balance_check_failed", b"balance_check_failed", "banks", b"banks", "committed", b"committed", "currency", b"currency", "daily_limits", b"daily_limits", "declined", b"declined", "declined_by_cap", b"declined_by_cap", "declined_by_user_limit", b"declined_by_user_limit", "diverged_banks", b"diverged_banks", "durations", b"durations", "durations_sum_us", b"durations_sum_us", "epoch", b"epoch", "in_flight", b"in_flight", "net_debit_caps", b"net_debit_caps", "opening_banks", b"opening_banks", "second_approver", b"second_approver", "unchecked_banks", b"unchecked_banks", "unchecked_for_ms", b"unchecked_for_ms", "users_near_daily_limit", b"users_near_daily_limit", "waiting_proposals", b"waiting_proposals"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["balance_check", b"balance_check", "balance_check_age_ms", b"balance_check_age_ms", "balance_check_details", b"balance_check_details", "balance_check_error", b"balance_check_error", "balance_check_failed", b"balance_check_failed", "banks", b"banks", "committed", b"committed", "currency", b"currency", "daily_limits", b"daily_limits", "declined", b"declined", "declined_by_cap", b"declined_by_cap", "declined_by_user_limit", b"declined_by_user_limit", "diverged_banks", b"diverged_banks", "durations", b"durations", "durations_sum_us", b"durations_sum_us", "epoch", b"epoch", "in_flight", b"in_flight", "net_debit_caps", b"net_debit_caps", "newest_proposal_us", b"newest_proposal_us", "opening_banks", b"opening_banks", "second_approver", b"second_approver", "unchecked_banks", b"unchecked_banks", "unchecked_for_ms", b"unchecked_for_ms", "users_near_daily_limit", b"users_near_daily_limit", "waiting_proposals", b"waiting_proposals"]) -> None: ...
 
 Global___GatewayStatus: typing_extensions.TypeAlias = GatewayStatus
 

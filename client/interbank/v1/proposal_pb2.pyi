@@ -46,12 +46,14 @@ class _ProposalStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     PROPOSAL_STATE_REJECTED: _ProposalState.ValueType  # 6
     """An operator rejected the proposal, or its proposer withdrew it."""
     PROPOSAL_STATE_EXPIRED: _ProposalState.ValueType  # 7
-    """The proposal was neither accepted nor rejected within one hour."""
+    """The proposal was neither accepted nor rejected within 24 hours."""
     PROPOSAL_STATE_CANCELLED: _ProposalState.ValueType  # 8
     """The gateway cancelled the proposal, for example because its subject changed or its proposer was disabled."""
 
 class ProposalState(_ProposalState, metaclass=_ProposalStateEnumTypeWrapper):
-    """The state of a proposal. Every state except `PROPOSAL_STATE_WAITING` and `PROPOSAL_STATE_RUNNING` is final."""
+    """The state of a proposal. Every state except `PROPOSAL_STATE_WAITING` and `PROPOSAL_STATE_RUNNING` is final,
+    unless `Proposal.can_finish` is true.
+    """
 
 PROPOSAL_STATE_UNSPECIFIED: ProposalState.ValueType  # 0
 PROPOSAL_STATE_WAITING: ProposalState.ValueType  # 1
@@ -69,7 +71,7 @@ partly or not at all.
 PROPOSAL_STATE_REJECTED: ProposalState.ValueType  # 6
 """An operator rejected the proposal, or its proposer withdrew it."""
 PROPOSAL_STATE_EXPIRED: ProposalState.ValueType  # 7
-"""The proposal was neither accepted nor rejected within one hour."""
+"""The proposal was neither accepted nor rejected within 24 hours."""
 PROPOSAL_STATE_CANCELLED: ProposalState.ValueType  # 8
 """The gateway cancelled the proposal, for example because its subject changed or its proposer was disabled."""
 Global___ProposalState: typing_extensions.TypeAlias = ProposalState
@@ -146,6 +148,7 @@ class Proposal(google.protobuf.message.Message):
     INVITED_USER_FIELD_NUMBER: builtins.int
     INVITED_ROLE_FIELD_NUMBER: builtins.int
     STEPS_FIELD_NUMBER: builtins.int
+    CAN_FINISH_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The ID of the proposal. It is random, so it never refers to a different request, even after the gateway
     restarts.
@@ -168,6 +171,11 @@ class Proposal(google.protobuf.message.Message):
     """The name of the user whom the request invites. It is empty if the request creates no activation link."""
     invited_role: interbank.v1.access_pb2.Role.ValueType
     """The role that `invited_user` has after the request. It determines which console serves the link."""
+    can_finish: builtins.bool
+    """True if the proposal is unconfirmed, and `AcceptProposal` can finish it. Such a proposal does not expire. The
+    field becomes false on any event that cancels a waiting proposal, and `explanation` then names that event. It
+    is never true for `ResolveInDoubt`, or for a request whose `idempotency_key` is empty.
+    """
     @property
     def details(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Proposal.Detail]:
         """A description of every field of the request that has an effect. Passwords and password hashes are never
@@ -184,8 +192,8 @@ class Proposal(google.protobuf.message.Message):
 
     @property
     def duplicate_proposal_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """While the proposal is waiting, the IDs of the other listed proposals with the same subject and title that are
-        waiting, have taken effect, or may have taken effect.
+        """While the proposal can be accepted, the IDs of the other listed proposals with the same subject and title that
+        are waiting, have taken effect, or may have taken effect.
         """
 
     @property
@@ -199,7 +207,7 @@ class Proposal(google.protobuf.message.Message):
     def link(self) -> interbank.v1.activation_pb2.ActivationLink:
         """The caller's part of the activation link that the request created. The proposer receives only the `token`, and
         the operator who accepted the proposal only the `code`. It is absent for every other caller, and once the link
-        has been used or voided, or either operator has been changed.
+        has been used or voided, or either operator has been changed, or the gateway has restarted.
         """
 
     @property
@@ -225,9 +233,10 @@ class Proposal(google.protobuf.message.Message):
         invited_user: builtins.str = ...,
         invited_role: interbank.v1.access_pb2.Role.ValueType = ...,
         steps: collections.abc.Iterable[Global___ProposalStep] | None = ...,
+        can_finish: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["expires_at", b"expires_at", "link", b"link", "proposed_at", b"proposed_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["decided_by", b"decided_by", "details", b"details", "duplicate_proposal_ids", b"duplicate_proposal_ids", "duplicate_transaction_ids", b"duplicate_transaction_ids", "expires_at", b"expires_at", "explanation", b"explanation", "id", b"id", "invited_role", b"invited_role", "invited_user", b"invited_user", "link", b"link", "proposed_at", b"proposed_at", "proposer", b"proposer", "state", b"state", "steps", b"steps", "title", b"title", "transaction_id", b"transaction_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["can_finish", b"can_finish", "decided_by", b"decided_by", "details", b"details", "duplicate_proposal_ids", b"duplicate_proposal_ids", "duplicate_transaction_ids", b"duplicate_transaction_ids", "expires_at", b"expires_at", "explanation", b"explanation", "id", b"id", "invited_role", b"invited_role", "invited_user", b"invited_user", "link", b"link", "proposed_at", b"proposed_at", "proposer", b"proposer", "state", b"state", "steps", b"steps", "title", b"title", "transaction_id", b"transaction_id"]) -> None: ...
 
 Global___Proposal: typing_extensions.TypeAlias = Proposal
 

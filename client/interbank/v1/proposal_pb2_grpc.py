@@ -33,9 +33,9 @@ class ProposalServiceStub(object):
     Repeating the call returns the same proposal for as long as that proposal is waiting.
     `AccessRule.one_operator_suffices` explains which calls need approval.
 
-    Proposals are kept only in the memory of the gateway's leader. A proposal expires after one hour, and remains
-    listed for up to one more hour after it has ended. After that time, or after a restart or a failover, calls with
-    its ID fail with `NOT_FOUND`.
+    A proposal survives a restart and a failover. It expires after 24 hours, and remains listed for up to 24 more
+    hours after it has ended. After that time, or after a recovery of the gateway, calls with its ID fail with
+    `NOT_FOUND`.
     """
 
     def __init__(self, channel):
@@ -74,9 +74,9 @@ class ProposalServiceServicer(object):
     Repeating the call returns the same proposal for as long as that proposal is waiting.
     `AccessRule.one_operator_suffices` explains which calls need approval.
 
-    Proposals are kept only in the memory of the gateway's leader. A proposal expires after one hour, and remains
-    listed for up to one more hour after it has ended. After that time, or after a restart or a failover, calls with
-    its ID fail with `NOT_FOUND`.
+    A proposal survives a restart and a failover. It expires after 24 hours, and remains listed for up to 24 more
+    hours after it has ended. After that time, or after a recovery of the gateway, calls with its ID fail with
+    `NOT_FOUND`.
     """
 
     def ListProposals(self, request, context):
@@ -94,8 +94,11 @@ class ProposalServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def AcceptProposal(self, request, context):
-        """Accepts another operator's proposal, runs the proposed request, and returns the proposal with the result. If
-        the proposal is no longer waiting, it is returned unchanged, so its request runs at most once.
+        """Accepts another operator's proposal and starts its request, which continues even if this call is cancelled.
+        The call returns the proposal with the result, or after three seconds in `PROPOSAL_STATE_RUNNING`.
+
+        If `Proposal.can_finish` is true, the call runs the request again, which does only what is left. Any other
+        proposal that is not waiting is returned unchanged.
 
         Errors:
 
@@ -108,8 +111,8 @@ class ProposalServiceServicer(object):
 
     def RejectProposal(self, request, context):
         """Rejects a proposal, so that its request never runs. Operators can also use it to withdraw their own proposals.
-        If the proposal is no longer waiting, it is returned unchanged. The call fails with `NOT_FOUND` if the
-        proposal does not exist.
+        For an interrupted proposal, it clears `Proposal.can_finish`. Any other proposal that is not waiting is
+        returned unchanged. The call fails with `NOT_FOUND` if the proposal does not exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -154,9 +157,9 @@ class ProposalService(object):
     Repeating the call returns the same proposal for as long as that proposal is waiting.
     `AccessRule.one_operator_suffices` explains which calls need approval.
 
-    Proposals are kept only in the memory of the gateway's leader. A proposal expires after one hour, and remains
-    listed for up to one more hour after it has ended. After that time, or after a restart or a failover, calls with
-    its ID fail with `NOT_FOUND`.
+    A proposal survives a restart and a failover. It expires after 24 hours, and remains listed for up to 24 more
+    hours after it has ended. After that time, or after a recovery of the gateway, calls with its ID fail with
+    `NOT_FOUND`.
     """
 
     @staticmethod

@@ -99,9 +99,9 @@ class ProposalServiceStub(typing.Generic[_ProposalServiceListProposalsType, _Pro
     Repeating the call returns the same proposal for as long as that proposal is waiting.
     `AccessRule.one_operator_suffices` explains which calls need approval.
 
-    Proposals are kept only in the memory of the gateway's leader. A proposal expires after one hour, and remains
-    listed for up to one more hour after it has ended. After that time, or after a restart or a failover, calls with
-    its ID fail with `NOT_FOUND`.
+    A proposal survives a restart and a failover. It expires after 24 hours, and remains listed for up to 24 more
+    hours after it has ended. After that time, or after a recovery of the gateway, calls with its ID fail with
+    `NOT_FOUND`.
     """
 
     @typing.overload
@@ -151,8 +151,11 @@ class ProposalServiceStub(typing.Generic[_ProposalServiceListProposalsType, _Pro
     """Returns one proposal with its `steps`. The call fails with `NOT_FOUND` if the proposal does not exist."""
 
     AcceptProposal: _ProposalServiceAcceptProposalType
-    """Accepts another operator's proposal, runs the proposed request, and returns the proposal with the result. If
-    the proposal is no longer waiting, it is returned unchanged, so its request runs at most once.
+    """Accepts another operator's proposal and starts its request, which continues even if this call is cancelled.
+    The call returns the proposal with the result, or after three seconds in `PROPOSAL_STATE_RUNNING`.
+
+    If `Proposal.can_finish` is true, the call runs the request again, which does only what is left. Any other
+    proposal that is not waiting is returned unchanged.
 
     Errors:
 
@@ -162,8 +165,8 @@ class ProposalServiceStub(typing.Generic[_ProposalServiceListProposalsType, _Pro
 
     RejectProposal: _ProposalServiceRejectProposalType
     """Rejects a proposal, so that its request never runs. Operators can also use it to withdraw their own proposals.
-    If the proposal is no longer waiting, it is returned unchanged. The call fails with `NOT_FOUND` if the
-    proposal does not exist.
+    For an interrupted proposal, it clears `Proposal.can_finish`. Any other proposal that is not waiting is
+    returned unchanged. The call fails with `NOT_FOUND` if the proposal does not exist.
     """
 
 ProposalServiceAsyncStub: typing_extensions.TypeAlias = ProposalServiceStub[
@@ -193,9 +196,9 @@ class ProposalServiceServicer(metaclass=abc.ABCMeta):
     Repeating the call returns the same proposal for as long as that proposal is waiting.
     `AccessRule.one_operator_suffices` explains which calls need approval.
 
-    Proposals are kept only in the memory of the gateway's leader. A proposal expires after one hour, and remains
-    listed for up to one more hour after it has ended. After that time, or after a restart or a failover, calls with
-    its ID fail with `NOT_FOUND`.
+    A proposal survives a restart and a failover. It expires after 24 hours, and remains listed for up to 24 more
+    hours after it has ended. After that time, or after a recovery of the gateway, calls with its ID fail with
+    `NOT_FOUND`.
     """
 
     @abc.abstractmethod
@@ -220,8 +223,11 @@ class ProposalServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.proposal_pb2.AcceptProposalRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.proposal_pb2.AcceptProposalResponse, collections.abc.Awaitable[interbank.v1.proposal_pb2.AcceptProposalResponse]]:
-        """Accepts another operator's proposal, runs the proposed request, and returns the proposal with the result. If
-        the proposal is no longer waiting, it is returned unchanged, so its request runs at most once.
+        """Accepts another operator's proposal and starts its request, which continues even if this call is cancelled.
+        The call returns the proposal with the result, or after three seconds in `PROPOSAL_STATE_RUNNING`.
+
+        If `Proposal.can_finish` is true, the call runs the request again, which does only what is left. Any other
+        proposal that is not waiting is returned unchanged.
 
         Errors:
 
@@ -236,8 +242,8 @@ class ProposalServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.proposal_pb2.RejectProposalResponse, collections.abc.Awaitable[interbank.v1.proposal_pb2.RejectProposalResponse]]:
         """Rejects a proposal, so that its request never runs. Operators can also use it to withdraw their own proposals.
-        If the proposal is no longer waiting, it is returned unchanged. The call fails with `NOT_FOUND` if the
-        proposal does not exist.
+        For an interrupted proposal, it clears `Proposal.can_finish`. Any other proposal that is not waiting is
+        returned unchanged. The call fails with `NOT_FOUND` if the proposal does not exist.
         """
 
 def add_ProposalServiceServicer_to_server(servicer: ProposalServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -10,6 +10,8 @@ In a cluster that requires a second approver, a call is handled as follows:
     secures a user                                              locks the user, and then waits
     could let the caller log in as another operator             is refused (`refuse_operator_change`)
     is any other call, even to a newly added method             waits (`nodes.gateway.services.proposals`)
+
+In any cluster, an operator who has a passkey must first confirm the calls in the last four rows with it.
 """
 
 from collections.abc import Awaitable, Callable

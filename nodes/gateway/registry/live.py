@@ -3,7 +3,7 @@
 Users are read from the database on demand, so a large number of users costs neither memory nor start-up time.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -60,6 +60,8 @@ class LiveRegistry:
         self.currency = ""
         """The currency of all accounts. It is empty until the first `cluster apply` has completed."""
         self.is_open = False
+        self.before_change: list[Callable[[GatewayState, Caller, Sequence[User]], Awaitable[None]]] = []
+        """Callbacks that receive the changed user records just before they are stored, in the same query."""
         self.on_changed: list[Callable[[Sequence[User]], None]] = []
         """Callbacks that receive the changed user records as soon as they are durable, before anything else runs.
         """
@@ -160,6 +162,8 @@ class LiveRegistry:
         self.audit.flush()
         passwords = {name: StoredPassword(each) for name, each in password_hashes.items()}
         change = RegistryChange(0, *why, now_us)
+        for prepare in self.before_change:
+            await prepare(state, caller, users)
         await store_registry_change(state.store, state.chain, change, users, passwords, display_names=rows)
         for callback in self.on_changed:
             callback(users)

@@ -1,12 +1,12 @@
 """The Proposals screen, on which an operator accepts or rejects the changes that other operators propose.
 
 If a proposal creates a transaction, the link to the proposal includes the transaction ID. The page can therefore
-still show whether the money has moved after a restart of the gateway has dropped the proposal.
+still show whether the money has moved after the proposal has been forgotten, or dropped by a recovery.
 """
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from contextlib import suppress
-from typing import Annotated
+from typing import Annotated, NamedTuple
 from urllib.parse import urlencode
 
 from fastapi import APIRouter, Path, Query, Request, Response
@@ -39,20 +39,41 @@ async def respond_with_proposal(request: Request, proposed: Exception) -> Respon
     return receipt(request, "proposals_waiting.html.j2", proposal=proposed.proposal, form=form, link=_link)
 
 
+def _is_open(proposal: pb.Proposal) -> bool:
+    return proposal.state == pb.PROPOSAL_STATE_WAITING or proposal.can_finish
+
+
+class StepGroup(NamedTuple):
+    """The steps of a proposal that have the same action and the same state."""
+
+    steps: list[pb.ProposalStep]
+    total_minor: int
+
+
+def group_steps(steps: Sequence[pb.ProposalStep]) -> list[StepGroup]:
+    """Group steps so that the exceptions come first: the declined steps, and then the smallest groups."""
+    groups: dict[tuple[str, int], list[pb.ProposalStep]] = {}
+    for step in steps:
+        groups.setdefault((step.action, step.state), []).append(step)
+    ordered = sorted(groups.values(), key=lambda group: (group[0].state != pb.STEP_STATE_DECLINED, len(group)))
+    return [StepGroup(group, sum(step.amount_minor for step in group)) for group in ordered]
+
+
 async def _list(console: Console, session: Session) -> tuple[pb.ListProposalsResponse, int | None]:
     """Return the proposals, and a value for ``waiting_proposals`` that is newer than the console's."""
     listed = await session.call(
         console, lambda gateway: gateway.proposals.ListProposals, pb.ListProposalsRequest()
     )
-    waiting = sum(proposal.state == pb.PROPOSAL_STATE_WAITING for proposal in listed.proposals)
+    waiting = sum(map(_is_open, listed.proposals))
     return listed, waiting if listed.second_approver else None
 
 
 @router.get("")
 async def list_proposals(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
-    """Show the waiting proposals, and the proposals that have ended within the last hour."""
+    """Show the waiting proposals, and the proposals that have ended within the last day."""
     listed, waiting = await _list(console, session)
-    return page(request, "proposals.html.j2", listed=listed, waiting_proposals=waiting, link=_link)
+    proposals = sorted(listed.proposals, key=lambda proposal: not _is_open(proposal))
+    return page(request, "proposals.html.j2", proposals=proposals, waiting_proposals=waiting, link=_link)
 
 
 @router.get("/{proposal_id}")
@@ -64,8 +85,13 @@ async def show_proposal(
     transaction: _Transaction = "",
 ) -> Response:
     """Show the details and the result of a proposal, or whatever is still known if the proposal was dropped."""
-    listed, waiting = await _list(console, session)
-    proposal = next((found for found in listed.proposals if found.id == proposal_id), None)
+    proposal, wanted = None, pb.GetProposalRequest(id=proposal_id)
+    with suppress(NotFound):
+        found = await session.call(
+            console, lambda gateway: gateway.proposals.GetProposal, wanted, deadlines.slow_call_s
+        )
+        proposal = found.proposal
+    _, waiting = await _list(console, session)
     transaction, payment = proposal.transaction_id if proposal else transaction, None
     if transaction and (proposal is None or proposal.state == pb.PROPOSAL_STATE_UNCONFIRMED):
         with suppress(NotFound):
@@ -75,7 +101,9 @@ async def show_proposal(
             )
             payment = PaymentView.from_proto(traced.traces[0].payment)
     context = {"proposal": proposal, "transaction": transaction, "payment": payment, "waiting_proposals": waiting}
-    return page(request, "proposals_details.html.j2", 200 if proposal else 404, **context, link=_link)
+    groups = group_steps(proposal.steps if proposal else ())
+    status = 200 if proposal else 404
+    return page(request, "proposals_details.html.j2", status, **context, groups=groups, link=_link)
 
 
 @router.post("/{proposal_id}/accept")
@@ -86,8 +114,8 @@ async def accept(
     proposal_id: _Id,
     transaction: _Transaction = "",
 ) -> Response:
-    """Accept a proposal, which executes the proposed change. It is safe to repeat."""
-    order, timeout_s = pb.AcceptProposalRequest(id=proposal_id), deadlines.settlement_s
+    """Accept a waiting proposal, or finish an interrupted one. It is safe to repeat."""
+    order, timeout_s = pb.AcceptProposalRequest(id=proposal_id), deadlines.attempt_s
     call = session.call(console, lambda gateway: gateway.proposals.AcceptProposal, order, timeout_s)
     return await _show_result(request, call, _link(proposal_id, transaction))
 
@@ -100,7 +128,7 @@ async def reject(
     proposal_id: _Id,
     transaction: _Transaction = "",
 ) -> Response:
-    """Reject a proposal, or withdraw it if the operator proposed it. It is safe to repeat."""
+    """Reject or withdraw a waiting proposal, or abandon an interrupted one. It is safe to repeat."""
     order = pb.RejectProposalRequest(id=proposal_id)
     call = session.call(console, lambda gateway: gateway.proposals.RejectProposal, order)
     return await _show_result(request, call, _link(proposal_id, transaction))

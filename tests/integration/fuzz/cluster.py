@@ -633,7 +633,7 @@ class FuzzCluster:
         bank_statement_pb2_grpc.add_BankStatementServiceServicer_to_server(statements, services)
         settlement = SettlementService(self.gateway, audit_log, submitter)
         settlement_pb2_grpc.add_SettlementServiceServicer_to_server(settlement, services)
-        self.proposals = ProposalService(self.gateway, audit_log, self.access)
+        self.proposals = ProposalService(self.gateway, audit_log, self.access, b"secret")
         proposal_pb2_grpc.add_ProposalServiceServicer_to_server(self.proposals, services)
         audit = GatewayAuditService(self.gateway.read, audit_log)
         audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, services)

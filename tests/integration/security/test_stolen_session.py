@@ -530,8 +530,8 @@ def test_staff_can_only_add_the_required_passkey_and_then_change_nothing_else_wi
             assert (rpc, fields, outcome(gateway.call(session, rpc, fields))) == (rpc, fields, CHALLENGED)
     if changes:
         assert outcome(gateway.call(session, ACCEPT, {"id": propose_deposit(gateway)})) == CHALLENGED
-        # With a second approver, the session alone locks a user out, but cannot even propose the erasure.
+        # Not even the lock, which needs no second approver, happens without the passkey.
         securing = gateway.call(session, "AdminService/SecureUser", {"name": "priya", "reason": "why"})
         [priya] = gateway.ask(session, "AdminService/ListUsers", prefix="priya").users
-        assert (outcome(securing), priya.is_disabled, len(priya.passkeys)) == (CHALLENGED, True, 1)
+        assert (outcome(securing), priya.is_disabled, len(priya.passkeys)) == (CHALLENGED, False, 1)
     assert gateway.target.state()[0] == before

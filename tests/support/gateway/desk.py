@@ -12,6 +12,7 @@ from interbank import v1
 from interbank.v1 import bank_pb2
 from interbank.v1 import proposal_pb2 as pb
 from interbank.v1.payment_pb2 import TRANSACTION_KIND_DEPOSIT
+from nodes.common.tasks import cancel_all
 from nodes.core.models import Reason, Vote, VoteKind
 from nodes.core.roles import Role
 from nodes.gateway.actions.funding import Funder
@@ -60,13 +61,13 @@ class Desk:
     """The operators dave and olga at the console. Their calls pass the gate, and then reach the real services."""
 
     def __init__(self, enrolling):
-        self.enrolling, self.gateway, self.monotonic = enrolling, enrolling.administered, Clock()
+        self.enrolling, self.gateway, self.clock = enrolling, enrolling.administered, Clock()
 
     async def open(self):
         """Create the services of the gateway's newest start, and log both operators in."""
         gateway = self.gateway
         await Switch(self.enrolling).connect()
-        self.proposals = ProposalService(gateway.engine, gateway.audit, gateway.access, self.monotonic)
+        self.proposals = ProposalService(gateway.engine, gateway.audit, gateway.access, b"secret", self.clock)
         self.services = [
             self.proposals,
             gateway.admin,
@@ -77,7 +78,14 @@ class Desk:
             BankStatementService(gateway.engine, gateway.audit, Funder(gateway.engine, gateway.submitter, "INR")),
             OperatorService(gateway.engine, gateway.audit),
         ]
+        self.proposals.servicers = self.services
         self.dave, self.olga = await self.log_in("dave"), await self.log_in("olga")
+
+    async def restart(self):
+        """Start a new gateway on the same database, as after a crash. No running request records its end."""
+        await cancel_all(*self.proposals._runs)
+        await self.enrolling.start()
+        await self.open()
 
     async def log_in(self, name, password=""):
         token = (await self.gateway.access.passwords.log_in(name, password or f"{name}123", CONSOLE)).token

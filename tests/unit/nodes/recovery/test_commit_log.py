@@ -14,8 +14,8 @@ from nodes.common.location import LogLocation
 from nodes.core.registry import new_user
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.storage import commit_log
-from nodes.storage.gateway_changes import Session, SessionChanges
-from nodes.storage.gateway_tables import RECENT_COMMITS_KEPT
+from nodes.storage.gateway_changes import ProposalRow, RowChange, Session, SessionChanges
+from nodes.storage.gateway_tables import PROPOSAL, RECENT_COMMITS_KEPT
 from nodes.telemetry.archives import Archiver, list_archives
 from tests.support.commit_logs import Logged, full_disk, put_back
 from tests.support.credentials import COMMIT_LOG_KEY
@@ -287,6 +287,23 @@ def test_a_log_that_was_rolled_back_with_its_head_files_shows_its_age(used):
         used.withdraw_everything()
     put_back(kept), used.database.unlink()
     assert used.recover().ends_at_us == ends_at_us
+
+
+def test_the_log_holds_no_proposal_but_exposes_a_database_from_before_its_rejection(used):
+    def store(content):
+        with used.running():
+            used.commit(rows=[RowChange(PROPOSAL, [ProposalRow("id", content)], ("sealed",))])
+
+    store(b"a waiting proposal")
+    older = used.database.read_bytes()
+    store(b"a rejected proposal")
+    assert not any(b" proposal" in path.read_bytes() for path in used.location.folder.iterdir())
+    used.database.write_bytes(older)
+    with pytest.raises(ConfigError), used.running():
+        pass
+    assert used.recover().losses == []
+    with open_store(used.database) as recovered:
+        assert run_without_loop(recovered.tables.proposals()) == []
 
 
 def test_the_log_of_another_cluster_contributes_nothing(used, tmp_path):

@@ -4,7 +4,7 @@ import pytest
 
 from nodes.common.warning_codes import WarningCode
 from nodes.presentation.status import Problem
-from orchestrator.supervisor.alert_rules import describe, find_news, review
+from orchestrator.supervisor.alert_rules import Notices, describe, find_news, review, review_proposals
 
 PROBLEM = Problem("HDFC", "disk_nearly_full")
 
@@ -46,3 +46,23 @@ def test_no_rhythm_of_flapping_sends_many_messages_in_a_day(gap_minutes):
 @pytest.mark.parametrize("code", WarningCode)
 def test_every_warning_can_be_announced(code):
     assert f"[{code}]" in describe(Problem("gateway", code), has_ended=False)
+
+
+@pytest.mark.parametrize(
+    ("newest", "announced"),
+    [
+        ("1111111111", ".!........"),
+        ("1000000000", ".........."),  # A colleague accepts it at once.
+        ("11223344444444", ".!.........!.."),
+        ("2211111111111111", ".!.............."),  # An older proposal remains.
+        ("11??1111111111", ".!............"),  # The gateway restarts.
+        ("99000000000011", ".!...........!"),  # The clock is set back.
+    ],
+)
+def test_each_new_proposal_is_announced_once_and_with_pauses(newest, announced):
+    notices, found = Notices(), ""
+    for digit in newest:
+        newest_us = None if digit == "?" else int(digit)
+        notices, is_due = review_proposals(notices, newest_us, elapsed_s=30, after_s=60)
+        found += "!" if is_due else "."
+    assert found == announced

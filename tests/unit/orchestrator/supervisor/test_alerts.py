@@ -36,7 +36,7 @@ class Site:
         self.folder, self.file = ClusterFolder(root), root / "alerts.secret"
         self.folder.state.mkdir()
         self.file.write_text("\n".join(lines))
-        self.warnings, self.events, self.checks = [FAILED], [], 0
+        self.warnings, self.events, self.checks, self.counters = [FAILED], [], 0, {}
 
     @asynccontextmanager
     async def running(self):
@@ -50,7 +50,7 @@ class Site:
 
     def _describe(self):
         self.checks += 1
-        return [self.alerter.complete(replace(GATEWAY, warnings=self.warnings))]
+        return [self.alerter.complete(replace(GATEWAY, warnings=self.warnings, counters=self.counters))]
 
     def own_warnings(self):
         return self.alerter.complete(GATEWAY).warnings
@@ -209,3 +209,15 @@ def test_an_invalid_line_is_reported_by_its_number_and_disables_no_other(tmp_pat
     assert [url.url for url in urls.send_to] == ["json://a"]
     assert "line 2" in urls.error
     assert SECRET not in urls.error
+
+
+async def test_a_waiting_proposal_is_announced_once_and_is_no_problem(tmp_path, web):
+    site = Site(tmp_path, f"send_to: {web.url}")
+    site.warnings, site.counters = [], {"waiting_proposals": 1, "newest_proposal_us": 7}
+    for _ in range(2):
+        async with site.running():
+            await until(lambda: site.events)
+            await site.pass_checks()
+    [message] = web.messages
+    assert ("WAITING" in message, "problem" in message.lower()) == (True, False)
+    assert not list(find_problems([replace(GATEWAY, counters=site.counters)], unsteady_s=1))

@@ -7,6 +7,7 @@ import pytest
 from interbank.v1 import proposal_pb2 as pb
 from nodes.common.clock import clock
 from nodes.core.models import Kind, Reason, VoteKind
+from nodes.gateway.auth.proposal_store import LIFETIME_S
 from tests.support.gateway.desk import AS_DAVE, DEPOSIT
 from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.engine import OPERATOR
@@ -78,12 +79,11 @@ async def test_both_operators_are_told_of_a_duplicate_deposit_and_can_still_make
 
 
 @pytest.mark.parametrize("kind", [Kind.DEPOSIT, Kind.WITHDRAWAL])
-async def test_a_duplicate_from_before_a_restart_or_from_the_certificate_is_reported(desk, kind):
+async def test_a_duplicate_from_a_forgotten_proposal_or_from_the_certificate_is_reported(desk, kind):
     first = await desk.accept(await desk.propose("ChangeAccount", **form(kind)))
     await run(desk, form(kind, amount_minor=701))
     await run(desk, form(kind), VoteKind.NO, Reason.ACCOUNT_CLOSED)
-    await desk.enrolling.start()
-    await desk.open()
+    desk.clock.now_s += LIFETIME_S
     second = await desk.propose("ChangeAccount", **form(kind))
     assert second.duplicate_transaction_ids == [first.transaction_id]
     await run(desk, form(kind))

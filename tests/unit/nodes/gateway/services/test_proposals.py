@@ -24,9 +24,9 @@ from nodes.core.models import Reason, VoteKind
 from nodes.core.roles import Role
 from nodes.core.short_references import short_reference
 from nodes.core.totals import Flow
+from nodes.gateway.auth.proposal_store import LIFETIME_S
 from nodes.gateway.auth.second_approver import may_need_approval
 from nodes.gateway.services.proposals import (
-    LIFETIME_S,
     WAITING_PER_OPERATOR_MAX,
     AwaitingApproval,
 )
@@ -246,11 +246,11 @@ async def test_a_form_sent_twice_makes_one_proposal_which_outlasts_its_session(d
     assert (await desk.gateway.users())["bob"].HasField("link_expires_at")
 
 
-async def test_a_proposal_expires_after_an_hour_and_is_forgotten_after_another(desk):
+async def test_a_proposal_expires_after_a_day_and_is_forgotten_after_another(desk):
     proposal = await desk.propose("ChangeAccount", **DEPOSIT)
-    desk.monotonic.now_s += LIFETIME_S
+    desk.clock.now_s += LIFETIME_S
     assert (await desk.accept(proposal)).state == pb.PROPOSAL_STATE_EXPIRED
-    desk.monotonic.now_s += LIFETIME_S
+    desk.clock.now_s += LIFETIME_S
     with pytest.raises(NotFound):
         await desk.accept(proposal)
     assert await desk.transactions() == []
@@ -273,21 +273,13 @@ async def test_a_decline_is_reported_as_a_refusal(desk):
     assert proposal.explanation == "the transaction was declined (account closed)"
 
 
-async def test_after_an_interruption_and_a_restart_the_same_request_gets_its_outcome_and_no_other_does(desk):
-    proposal = await desk.propose("ChangeAccount", **DEPOSIT)
-    task = await desk.begin(desk.call(desk.olga, "AcceptProposal", id=proposal.id))
-    task.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await desk.finish(task)
-    assert await desk.states() == [pb.PROPOSAL_STATE_UNCONFIRMED]
-    await desk.enrolling.start()
-    await desk.open()
-    with pytest.raises(NotFound):
-        await desk.accept(proposal)
+async def test_after_a_restart_the_same_request_gets_its_outcome_and_no_other_does(desk):
+    await desk.accept(await desk.propose("ChangeAccount", **DEPOSIT))
+    await desk.restart()
     assert (await desk.call(desk.dave, "ChangeAccount", **DEPOSIT)).replayed
     with pytest.raises(FailedPrecondition):
         await desk.call(desk.dave, "ChangeAccount", **DEPOSIT | {"amount_minor": 10**9})
-    assert (await desk.states(), len(await desk.transactions())) == ([], 1)
+    assert (await desk.states(), len(await desk.transactions())) == ([pb.PROPOSAL_STATE_DONE], 1)
 
 
 async def test_only_an_apply_that_says_so_turns_the_setting_off_which_cancels_the_proposals(desk):
@@ -566,7 +558,10 @@ async def test_a_key_belongs_to_one_request_even_after_other_changes_and_a_resta
                 await desk.call(desk.dave, other_method, idempotency_key="k", **other)
             assert [*dict(raised.value.violations)] == ["idempotency_key"]
     assert (await desk.call(desk.dave, method, idempotency_key="k", **fields)).user == before[fields["name"]]
-    assert (await desk.gateway.users(), await desk.states()) == (before, [])
+    assert (await desk.gateway.users(), await desk.states()) == (
+        before,
+        [pb.PROPOSAL_STATE_DONE] * second_approver,
+    )
 
 
 async def test_of_two_waiting_proposals_with_one_key_only_the_first_is_done(desk):
@@ -603,7 +598,7 @@ async def test_the_approver_reads_the_right_accounts_debtors_and_limits(desk):
     ]
     assert (await desk.accept(settlement)).state == pb.PROPOSAL_STATE_UNCONFIRMED  # SBI is not there to vote.
     desk.proposals.describe(status := GetStatusResponse())
-    assert status.gateway.waiting_proposals == 2
+    assert status.gateway.waiting_proposals == 3
 
 
 @pytest.mark.slow

@@ -1,0 +1,2 @@
+-- See nodes/gateway/auth/proposal_store.py.
+CREATE TABLE proposal (id text COLLATE "C" PRIMARY KEY, sealed bytea NOT NULL);
