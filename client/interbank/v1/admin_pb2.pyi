@@ -15,6 +15,7 @@ import interbank.v1.activation_pb2
 import interbank.v1.checkout_pb2
 import interbank.v1.passkey_pb2
 import interbank.v1.payment_pb2
+import interbank.v1.proposal_pb2
 import sys
 import typing
 
@@ -24,6 +25,32 @@ else:
     import typing_extensions
 
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+
+class _UserTaskKind:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _UserTaskKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_UserTaskKind.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    USER_TASK_KIND_UNSPECIFIED: _UserTaskKind.ValueType  # 0
+    USER_TASK_KIND_REPLACE_LOGIN: _UserTaskKind.ValueType  # 1
+    """`SecureUser` with `invite`."""
+    USER_TASK_KIND_ADD_CASHIER: _UserTaskKind.ValueType  # 2
+    """`AddUser` with `float_minor`."""
+    USER_TASK_KIND_OFFBOARD: _UserTaskKind.ValueType  # 3
+    """`OffboardUser`."""
+
+class UserTaskKind(_UserTaskKind, metaclass=_UserTaskKindEnumTypeWrapper):
+    """A kind of request about a user that takes several steps."""
+
+USER_TASK_KIND_UNSPECIFIED: UserTaskKind.ValueType  # 0
+USER_TASK_KIND_REPLACE_LOGIN: UserTaskKind.ValueType  # 1
+"""`SecureUser` with `invite`."""
+USER_TASK_KIND_ADD_CASHIER: UserTaskKind.ValueType  # 2
+"""`AddUser` with `float_minor`."""
+USER_TASK_KIND_OFFBOARD: UserTaskKind.ValueType  # 3
+"""`OffboardUser`."""
+Global___UserTaskKind: typing_extensions.TypeAlias = UserTaskKind
 
 class _ApplyMode:
     ValueType = typing.NewType("ValueType", builtins.int)
@@ -149,6 +176,34 @@ class UserAccount(google.protobuf.message.Message):
 Global___UserAccount: typing_extensions.TypeAlias = UserAccount
 
 @typing.final
+class UserTask(google.protobuf.message.Message):
+    """The progress of a request about a user that takes several steps."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: builtins.int
+    IS_FINISHED_FIELD_NUMBER: builtins.int
+    STEPS_FIELD_NUMBER: builtins.int
+    kind: Global___UserTaskKind.ValueType
+    """The kind of request."""
+    is_finished: builtins.bool
+    """False while the request is running or waiting for a second operator, and after it was interrupted."""
+    @property
+    def steps(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.proposal_pb2.ProposalStep]:
+        """The steps, in order. The amount of a deposit or a withdrawal is 0 until that step has been attempted."""
+
+    def __init__(
+        self,
+        *,
+        kind: Global___UserTaskKind.ValueType = ...,
+        is_finished: builtins.bool = ...,
+        steps: collections.abc.Iterable[interbank.v1.proposal_pb2.ProposalStep] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["is_finished", b"is_finished", "kind", b"kind", "steps", b"steps"]) -> None: ...
+
+Global___UserTask: typing_extensions.TypeAlias = UserTask
+
+@typing.final
 class User(google.protobuf.message.Message):
     """A user in the gateway's registry."""
 
@@ -169,6 +224,7 @@ class User(google.protobuf.message.Message):
     SUBJECT_FIELD_NUMBER: builtins.int
     NEEDS_PASSWORD_FIELD_NUMBER: builtins.int
     LINK_EXPIRES_AT_FIELD_NUMBER: builtins.int
+    TASK_FIELD_NUMBER: builtins.int
     PASSKEYS_FIELD_NUMBER: builtins.int
     DISPLAY_NAME_FIELD_NUMBER: builtins.int
     CONTACT_FIELD_NUMBER: builtins.int
@@ -233,6 +289,10 @@ class User(google.protobuf.message.Message):
         """The time at which the user's unused activation link expires or expired. It is not set if there is no link."""
 
     @property
+    def task(self) -> Global___UserTask:
+        """The last change that an operator has made to the user, if that change takes several steps."""
+
+    @property
     def passkeys(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.passkey_pb2.Passkey]:
         """The user's passkeys. A user who has a passkey has no password."""
 
@@ -254,13 +314,14 @@ class User(google.protobuf.message.Message):
         subject: builtins.str = ...,
         needs_password: builtins.bool = ...,
         link_expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        task: Global___UserTask | None = ...,
         passkeys: collections.abc.Iterable[interbank.v1.passkey_pb2.Passkey] | None = ...,
         display_name: builtins.str = ...,
         contact: builtins.str = ...,
         is_contact_erased: builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["changed_at", b"changed_at", "default_limits", b"default_limits", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "contact", b"contact", "default_limits", b"default_limits", "display_name", b"display_name", "is_contact_erased", b"is_contact_erased", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant", "name", b"name", "needs_password", b"needs_password", "passkeys", b"passkeys", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["changed_at", b"changed_at", "default_limits", b"default_limits", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant", "task", b"task"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "contact", b"contact", "default_limits", b"default_limits", "display_name", b"display_name", "is_contact_erased", b"is_contact_erased", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant", "name", b"name", "needs_password", b"needs_password", "passkeys", b"passkeys", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject", "task", b"task"]) -> None: ...
 
 Global___User: typing_extensions.TypeAlias = User
 
@@ -794,6 +855,7 @@ class AddUserRequest(google.protobuf.message.Message):
     SUBJECT_FIELD_NUMBER: builtins.int
     OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
     INVITE_FIELD_NUMBER: builtins.int
+    FLOAT_MINOR_FIELD_NUMBER: builtins.int
     DISPLAY_NAME_FIELD_NUMBER: builtins.int
     CONTACT_FIELD_NUMBER: builtins.int
     name: builtins.str
@@ -825,6 +887,11 @@ class AddUserRequest(google.protobuf.message.Message):
     invite: builtins.bool
     """If true, the response contains an activation link (see `ActivationService`). It cannot be combined with
     `password_hash`.
+    """
+    float_minor: builtins.int
+    """The float to deposit into the account of a new cashier, in minor units. It requires `merchant.is_cashier`,
+    `invite` and exactly one account. If the bank declines the deposit, for example because of its ceiling, the
+    cashier is still added and invited, and `User.task` reports the decline.
     """
     display_name: builtins.str
     """The person's name, given name first, which payers see in a shortened form. Optional. It consists of up to 64
@@ -863,11 +930,12 @@ class AddUserRequest(google.protobuf.message.Message):
         subject: builtins.str = ...,
         operator_password: builtins.str = ...,
         invite: builtins.bool = ...,
+        float_minor: builtins.int = ...,
         display_name: builtins.str = ...,
         contact: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["limits", b"limits", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "actor", b"actor", "contact", b"contact", "display_name", b"display_name", "idempotency_key", b"idempotency_key", "invite", b"invite", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "role", b"role", "subject", b"subject"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "actor", b"actor", "contact", b"contact", "display_name", b"display_name", "float_minor", b"float_minor", "idempotency_key", b"idempotency_key", "invite", b"invite", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "role", b"role", "subject", b"subject"]) -> None: ...
 
 Global___AddUserRequest: typing_extensions.TypeAlias = AddUserRequest
 
@@ -1088,6 +1156,8 @@ class SecureUserRequest(google.protobuf.message.Message):
     ACTOR_FIELD_NUMBER: builtins.int
     REASON_FIELD_NUMBER: builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
+    INVITE_FIELD_NUMBER: builtins.int
+    OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the user whose credentials were stolen. Required."""
     actor: builtins.str
@@ -1098,6 +1168,12 @@ class SecureUserRequest(google.protobuf.message.Message):
     """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
     idempotency_key: builtins.str
     """An optional idempotency key of up to 64 printable ASCII characters (see `AdminService`). Use a random value."""
+    invite: builtins.bool
+    """If true, the user is enabled afterwards, and the response contains an activation link. It requires
+    `idempotency_key`, and a customer who does not log in through an OpenID Connect provider.
+    """
+    operator_password: builtins.str
+    """With `invite`, the password of the operator who makes this change (see `AddUserRequest`)."""
     def __init__(
         self,
         *,
@@ -1105,8 +1181,10 @@ class SecureUserRequest(google.protobuf.message.Message):
         actor: builtins.str = ...,
         reason: builtins.str = ...,
         idempotency_key: builtins.str = ...,
+        invite: builtins.bool = ...,
+        operator_password: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "idempotency_key", b"idempotency_key", "name", b"name", "reason", b"reason"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "idempotency_key", b"idempotency_key", "invite", b"invite", "name", b"name", "operator_password", b"operator_password", "reason", b"reason"]) -> None: ...
 
 Global___SecureUserRequest: typing_extensions.TypeAlias = SecureUserRequest
 
@@ -1124,6 +1202,7 @@ class SecureUserResponse(google.protobuf.message.Message):
     REVOKED_MANDATES_FIELD_NUMBER: builtins.int
     CANCELLED_REQUESTS_FIELD_NUMBER: builtins.int
     OPEN_AUTHORIZATIONS_FIELD_NUMBER: builtins.int
+    LINK_FIELD_NUMBER: builtins.int
     ended_sessions: builtins.int
     """The number of sessions that were revoked."""
     cancelled_requests: builtins.int
@@ -1146,6 +1225,10 @@ class SecureUserResponse(google.protobuf.message.Message):
         unless an operator voids them with `AccountService.VoidAuthorization`.
         """
 
+    @property
+    def link(self) -> interbank.v1.activation_pb2.ActivationLink:
+        """The activation link that `invite` requested. It is not set if an earlier call has already created the link."""
+
     def __init__(
         self,
         *,
@@ -1155,11 +1238,91 @@ class SecureUserResponse(google.protobuf.message.Message):
         revoked_mandates: collections.abc.Iterable[interbank.v1.checkout_pb2.Mandate] | None = ...,
         cancelled_requests: builtins.int = ...,
         open_authorizations: collections.abc.Iterable[interbank.v1.payment_pb2.Payment] | None = ...,
+        link: interbank.v1.activation_pb2.ActivationLink | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["user", b"user"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cancelled_requests", b"cancelled_requests", "ended_api_key_ids", b"ended_api_key_ids", "ended_sessions", b"ended_sessions", "open_authorizations", b"open_authorizations", "revoked_mandates", b"revoked_mandates", "user", b"user"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["link", b"link", "user", b"user"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["cancelled_requests", b"cancelled_requests", "ended_api_key_ids", b"ended_api_key_ids", "ended_sessions", b"ended_sessions", "link", b"link", "open_authorizations", b"open_authorizations", "revoked_mandates", b"revoked_mandates", "user", b"user"]) -> None: ...
 
 Global___SecureUserResponse: typing_extensions.TypeAlias = SecureUserResponse
+
+@typing.final
+class OffboardUserRequest(google.protobuf.message.Message):
+    """The request message of `OffboardUser`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class Balance(google.protobuf.message.Message):
+        """The balance that the operator has seen in one of the user's accounts."""
+
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        BANK_FIELD_NUMBER: builtins.int
+        AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+        bank: builtins.str
+        """The name of the bank that holds the account."""
+        amount_minor: builtins.int
+        """The account's whole balance, in minor units. Exactly this amount is withdrawn."""
+        def __init__(
+            self,
+            *,
+            bank: builtins.str = ...,
+            amount_minor: builtins.int = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "bank", b"bank"]) -> None: ...
+
+    NAME_FIELD_NUMBER: builtins.int
+    BALANCES_FIELD_NUMBER: builtins.int
+    ACTOR_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """The name of the customer who leaves. Required."""
+    actor: builtins.str
+    """The user name of the person who makes this change. It is required with the operator's certificate. In a call
+    with a session token, it is ignored and the token's user is recorded instead.
+    """
+    reason: builtins.str
+    """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
+    idempotency_key: builtins.str
+    """An idempotency key of up to 64 printable ASCII characters (see `AdminService`). Use a random value. Required."""
+    @property
+    def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___OffboardUserRequest.Balance]:
+        """The balance of each account that is not closed yet."""
+
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        balances: collections.abc.Iterable[Global___OffboardUserRequest.Balance] | None = ...,
+        actor: builtins.str = ...,
+        reason: builtins.str = ...,
+        idempotency_key: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "balances", b"balances", "idempotency_key", b"idempotency_key", "name", b"name", "reason", b"reason"]) -> None: ...
+
+Global___OffboardUserRequest: typing_extensions.TypeAlias = OffboardUserRequest
+
+@typing.final
+class OffboardUserResponse(google.protobuf.message.Message):
+    """The response message of `OffboardUser`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    USER_FIELD_NUMBER: builtins.int
+    @property
+    def user(self) -> Global___User:
+        """The user after the change."""
+
+    def __init__(
+        self,
+        *,
+        user: Global___User | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["user", b"user"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["user", b"user"]) -> None: ...
+
+Global___OffboardUserResponse: typing_extensions.TypeAlias = OffboardUserResponse
 
 @typing.final
 class ListUserMandatesRequest(google.protobuf.message.Message):

@@ -7,14 +7,12 @@ from functools import partial
 
 from google.protobuf.message import Message
 
+from interbank.v1.bank_statement_pb2 import ImportStatementRequest, ResolveTransferRequest
 from interbank.v1.funding_pb2 import RunBatchRequest
 from interbank.v1.proposal_pb2 import ProposalStep
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.queries.batches import list_batch_steps
-from interbank.v1.bank_statement_pb2 import ImportStatementRequest, ResolveTransferRequest
-from interbank.v1.proposal_pb2 import ProposalStep
-from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.bank_statement_text import list_import_steps, list_resolution_steps
+from nodes.gateway.queries.batches import list_batch_steps
 from nodes.gateway.queries.user_tasks import list_task_steps
 from nodes.gateway.registry.idempotency import KeyedRequest
 

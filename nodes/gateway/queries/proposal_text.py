@@ -22,8 +22,8 @@ from interbank.v1.admin_pb2 import (
     SecureUserRequest,
 )
 from interbank.v1.api_key_pb2 import RevokeUserApiKeyRequest
-from interbank.v1.funding_pb2 import RunBatchRequest
 from interbank.v1.bank_statement_pb2 import ImportStatementRequest, ResolveTransferRequest
+from interbank.v1.funding_pb2 import RunBatchRequest
 from interbank.v1.operator_pb2 import ResolveInDoubtRequest
 from interbank.v1.payment_pb2 import Balance
 from interbank.v1.settlement_pb2 import CloseWindowRequest, SettleWindowRequest
@@ -48,8 +48,8 @@ from nodes.gateway.codecs.operator import (
 from nodes.gateway.codecs.payments import keys_from_request
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.attempts import find_prepared
-from nodes.gateway.queries.batches import describe_batch
 from nodes.gateway.queries.bank_statement_text import describe_import, describe_resolution
+from nodes.gateway.queries.batches import describe_batch
 from nodes.gateway.queries.lookup import find_window
 from nodes.gateway.queries.mandates import find_grant
 from nodes.gateway.queries.people import load_people

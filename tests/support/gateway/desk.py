@@ -19,8 +19,8 @@ from nodes.gateway.actions.funding import Funder
 from nodes.gateway.auth.second_approver import ApprovalGate
 from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.api_keys import ApiKeyService
-from nodes.gateway.services.funding import FundingService
 from nodes.gateway.services.bank_statements import BankStatementService
+from nodes.gateway.services.funding import FundingService
 from nodes.gateway.services.operator import OperatorService
 from nodes.gateway.services.proposals import AwaitingApproval, ProposalService
 from nodes.gateway.services.settlement import SettlementService
