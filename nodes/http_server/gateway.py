@@ -17,6 +17,7 @@ from interbank.v1 import (
     activation_pb2_grpc,
     admin_pb2_grpc,
     api_key_pb2_grpc,
+    bank_statement_pb2_grpc,
     checkout_pb2_grpc,
     feed_pb2_grpc,
     file_pb2_grpc,
@@ -93,6 +94,7 @@ class Stubs:
         self.operator = operator_pb2_grpc.OperatorServiceStub(channel)
         self.accounts = account_pb2_grpc.AccountServiceStub(channel)
         self.funding = funding_pb2_grpc.FundingServiceStub(channel)
+        self.bank_statements = bank_statement_pb2_grpc.BankStatementServiceStub(channel)
         self.admin = admin_pb2_grpc.AdminServiceStub(channel)
         self.api_keys = api_key_pb2_grpc.ApiKeyServiceStub(channel)
         self.api_key_admin = api_key_pb2_grpc.ApiKeyAdminServiceStub(channel)

@@ -5,5 +5,6 @@
 - `settlement` describes positions and windows, and `mandates` names the periods of mandates.
 - `users` says whether a user can log in.
 - `bank_statements` reads the camt.053 files that staff upload or pass to a command.
+- `bank_transfers` groups and describes the transfers on such a statement.
 - `html` sets up Jinja, with the colours and charts in ``static`` and ``templates``.
 """

@@ -32,25 +32,25 @@ _ADVICE = "download the statement from the bank again, in the format camt.053"
 _Element = etree._Element
 
 
-def read_bank_statements(data: bytes) -> list[BankStatement]:
-    """Return one statement for each account in a camt.053 file, in the order of the file.
+def read_bank_statement(data: bytes) -> BankStatement:
+    """Return the content of a camt.053 file for one account.
 
-    If the file has several statements of an account, such as one for each day, they are joined, and the entries in
-    which they overlap appear once. For an account without an IBAN, ``iban`` is the bank's own account number.
+    If the file has several statements, such as one for each day, they are joined, and the entries in which they
+    overlap appear once. For an account without an IBAN, ``iban`` is the bank's own account number.
 
     Raises `ValueError` with a message for the person who chose the file.
     """
-    statements: dict[str, BankStatement] = {}
-    seen: dict[str, Counter[bytes]] = {}
-    for number, element in enumerate(_parse(data).iterfind("BkToCstmrStmt/Stmt"), 1):
-        place = f"statement {number}"
+    elements = _parse(data).findall("BkToCstmrStmt/Stmt")
+    accounts = {_text(each, "Acct/Id/IBAN", "Acct/Id/Othr/Id").replace(" ", "").upper() for each in elements}
+    if not accounts or "" in accounts:
+        raise ValueError(f"the file contains no statement, or its account (Acct) is missing; {_ADVICE}")
+    if len(accounts) > 1:
+        raise ValueError("the file contains several accounts; download the statement of only one account")
+    statement, earlier = BankStatement(iban=accounts.pop()[:_NAME_MAX]), Counter[bytes]()
+    for number, element in enumerate(elements, 1):
+        place, counts = f"statement {number}", Counter[bytes]()
         try:
-            iban = _text(element, "Acct/Id/IBAN", "Acct/Id/Othr/Id").replace(" ", "").upper()[:_NAME_MAX]
-            if not iban:
-                raise ValueError("the account (Acct) is missing")
-            statement = statements.setdefault(iban, BankStatement(iban=iban))
             _read_closing_balance(element, statement)
-            earlier, counts = seen.setdefault(iban, Counter()), Counter[bytes]()
             for position, entry in enumerate(element.iterfind("Ntry"), 1):
                 place = f"entry {position} of statement {number}"
                 for transfer in _read_transfers(entry):
@@ -60,9 +60,7 @@ def read_bank_statements(data: bytes) -> list[BankStatement]:
                         statement.entries.append(transfer)
         except ValueError as error:
             raise ValueError(f"in {place}, {error}; {_ADVICE}") from None
-    if not statements:
-        raise ValueError(f"the file contains no statement; {_ADVICE}")
-    return list(statements.values())
+    return statement
 
 
 def _parse(data: bytes) -> _Element:

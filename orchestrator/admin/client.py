@@ -24,6 +24,8 @@ from interbank.v1 import (
     audit_pb2_grpc,
     bank_pb2,
     bank_pb2_grpc,
+    bank_statement_pb2,
+    bank_statement_pb2_grpc,
     funding_pb2,
     funding_pb2_grpc,
     operator_pb2,
@@ -64,6 +66,7 @@ class AdminClient(Connection):
         self._node = operator_pb2_grpc.NodeServiceStub(self._channel)
         self._accounts = account_pb2_grpc.AccountServiceStub(self._channel)
         self._funding = funding_pb2_grpc.FundingServiceStub(self._channel)
+        self._bank_statements = bank_statement_pb2_grpc.BankStatementServiceStub(self._channel)
         self._admin = admin_pb2_grpc.AdminServiceStub(self._channel)
         self._api_keys = api_key_pb2_grpc.ApiKeyAdminServiceStub(self._channel)
         self._audit = audit_pb2_grpc.AuditServiceStub(self._channel)
@@ -217,6 +220,19 @@ class AdminClient(Connection):
     def run_batch(self, request: funding_pb2.RunBatchRequest) -> funding_pb2.RunBatchResponse:
         """Order the deposits or withdrawals of a batch. It is safe to repeat the same request."""
         return self._call(lambda: self._funding.RunBatch, request, timeout=deadlines.slow_call_s)
+
+    def preview_statement(
+        self, statement: bank_statement_pb2.BankStatement
+    ) -> bank_statement_pb2.PreviewStatementResponse:
+        """Return what has become of each entry of a bank statement, or what importing it would do."""
+        request = bank_statement_pb2.PreviewStatementRequest(statement=statement)
+        return self._call(lambda: self._bank_statements.PreviewStatement, request, timeout=deadlines.slow_call_s)
+
+    def import_statement(
+        self, request: bank_statement_pb2.ImportStatementRequest
+    ) -> bank_statement_pb2.ImportStatementResponse:
+        """Record a bank statement's transfers, and credit the matched ones. It is safe to repeat."""
+        return self._call(lambda: self._bank_statements.ImportStatement, request, timeout=deadlines.slow_call_s)
 
     def void_authorization(
         self, request: account_pb2.VoidAuthorizationRequest

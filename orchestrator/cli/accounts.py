@@ -20,6 +20,7 @@ from nodes.common.errors import CommandError
 from nodes.core.kinds import FROM_BANK, FUNDING
 from nodes.core.models import BY_OPERATOR, Kind, Reason
 from nodes.core.short_references import parse_short_reference
+from orchestrator.cli.bank_statements import deposit_statement
 from orchestrator.cli.funding_files import deposit_file, withdraw_file
 from orchestrator.cli.options import Group, by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
@@ -45,6 +46,7 @@ def account() -> None:
 
 
 account.add_command(deposit_file)
+account.add_command(deposit_statement)
 account.add_command(withdraw_file)
 
 

@@ -77,6 +77,7 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
         *, file: Path, dry_run: bool, yes: bool, output: str, folder: ClusterFolder, **options: Any
     ) -> None:
         from nodes.common.funding_file import read_funding_file
+        from nodes.presentation.bank_transfers import describe_declined_deposit
         from orchestrator.admin.client import connect_gateway
         from orchestrator.admin.funding_file import preview_file, run_plan
         from orchestrator.config.cluster_yaml import load_config
@@ -101,7 +102,7 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
                 print_result(output, f"no money was moved{advice}", **_to_json(plan, [], []))
                 return
             if not yes:
-                _ask(f"{verb.capitalize()} {_total([row.amount_minor for row in plan.rows], config.currency)}?")
+                ask(f"{verb.capitalize()} {_total([row.amount_minor for row in plan.rows], config.currency)}?")
             with Progress(count := len(plan.rows)) as progress:
 
                 def show(done: int) -> None:
@@ -113,7 +114,7 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
         committed = [row.amount_minor for row in plan.rows if row.line not in declined_lines]
         lines = [
             f"{file}, line {result.row.line}: {result.row.account} declined:"
-            f" {_describe_decline(Reason(result.reason))}"
+            f" {describe_declined_deposit(result.reason)}"
             for result in declined
         ]
         lines.append(f"committed: {_total(committed, config.currency)}")
@@ -123,12 +124,6 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
         sys.exit(DECLINED if declined else OK)
 
     return command
-
-
-def _describe_decline(reason: Reason) -> str:
-    if reason is Reason.BALANCE_LIMIT_EXCEEDED:
-        return "the bank would exceed its ceiling"
-    return reason.name.lower().replace("_", " ")
 
 
 def _total(amounts_minor: Sequence[int], currency: str) -> str:
@@ -164,7 +159,8 @@ def _to_json(plan: "Plan", committed_minor: Sequence[int], declined: Sequence["F
     }
 
 
-def _ask(question: str) -> None:
+def ask(question: str) -> None:
+    """Ask before money moves. Raises `click.ClickException` unless the operator agrees."""
     try:
         if click.confirm(question, err=True):
             return

@@ -236,8 +236,8 @@ ACCESS = {
     "GET (/payments/{name}(/live)?|/account/payments/{transaction_id}/actions)": CUSTOMER | STAFF,
     "GET /account(|/live|/statement|/mandates.*|/requests)": CUSTOMER | AUDITOR,
     "(GET|POST) /account/.*|GET /send": CUSTOMER,
-    "GET /(overview|payments|accounts|users|settlement|in-doubt|proposals|audit-log)(/.*)?": STAFF,
-    "(GET|POST) /(chaos|reversals|accounts|users|settlement|in-doubt|proposals)(/.*)?": OPERATOR,
+    "GET /(overview|payments|accounts|users|settlement|in-doubt|proposals|audit-log|top-ups)(/.*)?": STAFF,
+    "(GET|POST) /(chaos|reversals|accounts|users|settlement|in-doubt|proposals|top-ups)(/.*)?": OPERATOR,
 }
 """The users who may call the routes that match each pattern. The first match applies."""
 

@@ -31,7 +31,7 @@ class FundingServiceStub(object):
     The payment ID of each row is derived from the batch, so repeating a batch moves only the money that has not
     moved yet.
 
-    A request may be at most 128 KiB, which fits about 2,000 rows. A larger batch can be run in parts with the same
+    A request may be at most 1 MiB, which fits about 15,000 rows. A larger batch can be run in parts with the same
     key, as long as all rows of an account are in one part.
     """
 
@@ -64,7 +64,7 @@ class FundingServiceServicer(object):
     The payment ID of each row is derived from the batch, so repeating a batch moves only the money that has not
     moved yet.
 
-    A request may be at most 128 KiB, which fits about 2,000 rows. A larger batch can be run in parts with the same
+    A request may be at most 1 MiB, which fits about 15,000 rows. A larger batch can be run in parts with the same
     key, as long as all rows of an account are in one part.
     """
 
@@ -137,7 +137,7 @@ class FundingService(object):
     The payment ID of each row is derived from the batch, so repeating a batch moves only the money that has not
     moved yet.
 
-    A request may be at most 128 KiB, which fits about 2,000 rows. A larger batch can be run in parts with the same
+    A request may be at most 1 MiB, which fits about 15,000 rows. A larger batch can be run in parts with the same
     key, as long as all rows of an account are in one part.
     """
 

@@ -79,7 +79,7 @@ class FundingServiceStub(typing.Generic[_FundingServicePreviewBatchType, _Fundin
     The payment ID of each row is derived from the batch, so repeating a batch moves only the money that has not
     moved yet.
 
-    A request may be at most 128 KiB, which fits about 2,000 rows. A larger batch can be run in parts with the same
+    A request may be at most 1 MiB, which fits about 15,000 rows. A larger batch can be run in parts with the same
     key, as long as all rows of an account are in one part.
     """
 
@@ -164,7 +164,7 @@ class FundingServiceServicer(metaclass=abc.ABCMeta):
     The payment ID of each row is derived from the batch, so repeating a batch moves only the money that has not
     moved yet.
 
-    A request may be at most 128 KiB, which fits about 2,000 rows. A larger batch can be run in parts with the same
+    A request may be at most 1 MiB, which fits about 15,000 rows. A larger batch can be run in parts with the same
     key, as long as all rows of an account are in one part.
     """
 

@@ -22,23 +22,10 @@ from nodes.gateway.queries.bank_statements import (
     match_import,
     read_names,
 )
+from nodes.presentation.bank_transfers import count_and_total, describe_state
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument
 
 _Details = list[tuple[str, str]]
-
-_CAUSES = {
-    State.MATCHED: "Not credited yet",
-    State.CREDITED: "Credited",
-    State.UNMATCHED: "No member found",
-    State.DECLINED: "Declined by the bank",
-    State.POSSIBLE_DUPLICATE: "Possible duplicate of a transfer on an earlier statement",
-    State.DISMISSED: "Dismissed earlier",
-    State.DEBIT: "Debit",
-    State.REVERSAL: "Reversal",
-    State.PENDING: "Not booked yet",
-    State.FOREIGN_CURRENCY: "Foreign currency",
-    State.REVERSED: "Taken back by a reversal",
-}
 
 
 async def describe_import(request: pb.ImportStatementRequest, engine: PaymentEngine) -> tuple[str, _Details]:
@@ -51,7 +38,7 @@ async def describe_import(request: pb.ImportStatementRequest, engine: PaymentEng
         check_field(f"statement.entries[{index}].account", is_shown, "must be empty: preview the statement again")
 
     def add_up(group: Sequence[Item]) -> str:
-        return _count_and_total([item.entry.amount_minor for item in group], currency)
+        return count_and_total([item.entry.amount_minor for item in group], currency)
 
     dates = sorted(item.entry.booking_date for item in items if item.entry.is_booked)
     period = " to ".join(dict.fromkeys([dates[0], dates[-1]])) if dates else "no date"
@@ -79,18 +66,13 @@ async def describe_import(request: pb.ImportStatementRequest, engine: PaymentEng
         ("Left for staff to resolve", add_up(listed)),
     ]
     if missing:  # A forger who keeps the totals right must replace real transfers.
-        total = _count_and_total([transfer.amount_minor for transfer in missing], currency)
+        total = count_and_total([transfer.amount_minor for transfer in missing], currency)
         details.append(
             ("Warning", f"This statement lacks credits that earlier ones had for these dates: {total}.")
         )
     effect = "Members can spend the money immediately. Before you accept, compare the figures with the real bank."
     amount = format_money(sum(item.entry.amount_minor for item in due), currency)
     return f"Credit {amount} from the bank statement of {period}", [*details, ("Effect", effect)]
-
-
-def _count_and_total(amounts_minor: Sequence[int], currency: str) -> str:
-    noun = "transfer" if len(amounts_minor) == 1 else "transfers"
-    return f"{format_money(sum(amounts_minor), currency)} in {len(amounts_minor):,} {noun}"
 
 
 async def describe_resolution(request: pb.ResolveTransferRequest, engine: PaymentEngine) -> tuple[str, _Details]:
@@ -122,9 +104,7 @@ async def describe_resolution(request: pb.ResolveTransferRequest, engine: Paymen
 
 
 def _explain(item: Item) -> str:
-    if item.outcome and item.state is State.DECLINED:
-        return f"{_CAUSES[item.state]} ({item.outcome.reason.name.lower().replace('_', ' ')})"
-    return _CAUSES[item.state]
+    return describe_state(item.state, item.outcome.reason if item.outcome else 0)
 
 
 async def list_import_steps(request: pb.ImportStatementRequest, engine: PaymentEngine) -> list[ProposalStep]:

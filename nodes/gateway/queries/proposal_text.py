@@ -91,7 +91,7 @@ class Description(NamedTuple):
     details: list[_Detail]
 
 
-async def describe_request(  # noqa: PLR0911 - one return for each type of request
+async def describe_request(  # noqa: PLR0911, PLR0912 - one case for each type of request
     request: Message, user: User | None, engine: PaymentEngine, currency: str
 ) -> Description:
     """Describe a request for the second approver.

@@ -60,6 +60,8 @@ from nodes.web.customers.state import Console, CurrentConsole
 from nodes.web.customers.targets import allowed_target
 
 _CONFIRM_INTERVAL_S = 2.0
+_UPLOAD_BYTES_MAX = 24 * 1024 * 1024
+"""More than the largest bank statement, whose own limit has a clearer error."""
 _CONFIRM_TIMEOUT_S = 1.0
 _BEFORE_REQUIRED_PASSKEY = "/security", "/activity", "/logout", cookies.APPROVAL_PATH
 
@@ -246,6 +248,8 @@ async def current_session(request: Request, console: CurrentConsole) -> Session:
     request.state.session, request.state.cookie = session, cookie
     if session.role != "customer" and not request.url.path.startswith(cookies.APPROVAL_PATH):
         current_locale.set(ENGLISH)  # The staff's screens are not translated, but share parts with the customers'.
+    if session.role == "operator":  # Only an operator uploads files.
+        request.state.body_bytes_max = _UPLOAD_BYTES_MAX
     await require_csrf_token(request, session)
     if session.must_add_passkey and not request.url.path.startswith(_BEFORE_REQUIRED_PASSKEY):
         # The gateway refuses such a session too, but `Session.authorize` must do so without the gateway.

@@ -45,6 +45,8 @@ PAGES = (
     "/settlement/{}",
     "/settlement/{}/payouts",
     "/to/{}",
+    "/top-ups",
+    "/top-ups/{}",
     "/users",
     "/users/_new/{}",
     "/users/{}",

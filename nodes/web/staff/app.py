@@ -20,6 +20,7 @@ from nodes.web.staff import (
     proposals,
     reversals,
     settlement,
+    top_ups,
     user_tasks,
     users,
 )
@@ -36,6 +37,7 @@ _STAFF_SCREENS = Screens(
             chaos,
             accounts,
             users,
+            top_ups,
             user_tasks,
             settlement,
             payouts,

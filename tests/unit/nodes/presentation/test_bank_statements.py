@@ -4,46 +4,15 @@ import pytest
 
 from interbank.v1.bank_statement_pb2 import BankStatementEntry
 from nodes.core.top_up import find_references, reference_of
-from nodes.presentation.bank_statements import FILE_BYTES_MAX, read_bank_statements
+from nodes.presentation.bank_statements import FILE_BYTES_MAX, read_bank_statement
+from tests.support.camt import IBAN, detail, document, entry, file_of, money, statement, tag
 
-IBAN, OTHER_IBAN = "DE89370400440532013000", "NL91ABNA0417164300"
+OTHER_IBAN = "NL91ABNA0417164300"
 ANNA, BEN = reference_of("anna@UNI"), reference_of("ben@UNI")
 
 
-def tag(path: str, content: str) -> str:
-    for name in reversed(path.split("/")):
-        content = f"<{name}>{content}</{name}>"
-    return content
-
-
-def money(amount: str, direction: str = "", currency: str = "EUR") -> str:
-    return f'<Amt Ccy="{currency}">{amount}</Amt>' + (direction and tag("CdtDbtInd", direction))
-
-
-def entry(*content: str, amount="25.00", direction="CRDT", status="BOOK", day="<Dt>2026-03-02</Dt>") -> str:
-    return tag("Ntry", money(amount, direction) + tag("Sts", status) + tag("BookgDt", day) + "".join(content))
-
-
-def detail(text: str, *content: str) -> str:
-    return tag("NtryDtls/TxDtls", "".join(content) + tag("RmtInf/Ustrd", text))
-
-
-def statement(*content: str, account: str = tag("IBAN", IBAN)) -> str:
-    return tag("Stmt", tag("Acct/Id", account) + "".join(content))
-
-
-def document(*statements: str, name: str = "camt.053.001.02", prolog: str = "") -> bytes:
-    body = tag("BkToCstmrStmt", "".join(statements))
-    return f'{prolog}<Document xmlns="urn:iso:std:iso:20022:tech:xsd:{name}">{body}</Document>'.encode()
-
-
-def file_of(*entries: str, **options: str) -> bytes:
-    return document(statement(*entries), **options)
-
-
 def read(*entries: str, **options: str) -> list[BankStatementEntry]:
-    [found] = read_bank_statements(file_of(*entries, **options))
-    return list(found.entries)
+    return list(read_bank_statement(file_of(*entries, **options)).entries)
 
 
 @pytest.mark.parametrize(
@@ -137,24 +106,30 @@ def test_the_statements_of_one_account_are_joined_without_their_overlap():
         return tag("Bal", tag("Tp/CdOrPrtry/Cd", "CLBD") + money(amount, direction) + tag("Dt/Dt", day))
 
     anna, ben = entry(detail(ANNA)), entry(detail(BEN))
-    ours, other, plain = read_bank_statements(
+    ours = read_bank_statement(
         document(
             statement(closing("2026-03-03", "7", "DBIT"), anna, anna),
-            statement(anna, account=tag("IBAN", OTHER_IBAN)),
             statement(closing("2026-03-02", "9", "CRDT"), anna, ben),
-            statement(account=tag("Othr/Id", "12345")),
         )
     )
     assert [transfer.text for transfer in ours.entries] == [ANNA, ANNA, BEN]
     assert (ours.iban, ours.closing_balance_minor, ours.closing_date) == (IBAN, -700, "2026-03-03")
-    assert (other.iban, len(other.entries), other.HasField("closing_balance_minor")) == (OTHER_IBAN, 1, False)
-    assert plain.iban == "12345"
+
+
+def test_an_account_without_an_iban_or_a_closing_balance_is_read():
+    plain = read_bank_statement(document(statement(account=tag("Othr/Id", "12345"))))
+    assert (plain.iban, plain.HasField("closing_balance_minor")) == ("12345", False)
+
+
+def test_a_file_with_several_accounts_is_refused():
+    with pytest.raises(ValueError, match="several accounts"):
+        read_bank_statement(document(statement(entry()), statement(entry(), account=tag("IBAN", OTHER_IBAN))))
 
 
 @pytest.mark.parametrize("encoding", ["UTF-8", "ISO-8859-1", "UTF-16"])
 def test_a_file_is_read_in_its_declared_encoding(encoding):
     text = file_of(entry(detail("Grüße")), prolog=f'<?xml version="1.0" encoding="{encoding}"?>').decode()
-    assert read_bank_statements(text.encode(encoding))[0].entries[0].text == "Grüße"
+    assert read_bank_statement(text.encode(encoding)).entries[0].text == "Grüße"
 
 
 LAUGHS = "".join(f'<!ENTITY e{level + 1} "{f"&e{level};" * 10}">' for level in range(9))
@@ -191,9 +166,9 @@ REFUSED = {
 def test_a_malformed_or_hostile_file_is_refused(case):
     data, message = REFUSED[case]
     with pytest.raises(ValueError, match=message):
-        read_bank_statements(data)
+        read_bank_statement(data)
 
 
 def test_a_huge_file_is_refused():
     with pytest.raises(ValueError, match="too large"):
-        read_bank_statements(file_of(entry()).ljust(FILE_BYTES_MAX + 1))
+        read_bank_statement(file_of(entry()).ljust(FILE_BYTES_MAX + 1))

@@ -1,0 +1,81 @@
+"""Sorts and describes the transfers of a bank statement, for the staff's page, the command and a proposal."""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from interbank.money import format_money
+from interbank.v1.bank_statement_pb2 import BankStatement, BankTransfer, ImportStatementRequest
+from nodes.core.bank_transfers import State
+from nodes.core.models import Reason
+
+_STATES = {
+    State.MATCHED: "Not credited yet",
+    State.CREDITED: "Credited",
+    State.UNMATCHED: "No member found",
+    State.DECLINED: "Declined",
+    State.POSSIBLE_DUPLICATE: "Possible duplicate of a transfer on an earlier statement",
+    State.DISMISSED: "Dismissed",
+    State.DEBIT: "Debit",
+    State.REVERSAL: "Reversal",
+    State.PENDING: "Not booked yet",
+    State.FOREIGN_CURRENCY: "Foreign currency",
+    State.REVERSED: "Taken back by a reversal",
+}
+_DECLINES = {
+    Reason.BALANCE_LIMIT_EXCEEDED: "the bank would exceed its ceiling",
+    Reason.PAYEE_CANNOT_RECEIVE: "the account is frozen or closed",
+    Reason.PAYEE_ACCOUNT_NOT_FOUND: "there is no such account",
+}
+
+
+class Transfers(NamedTuple):
+    """The transfers of a statement, grouped by what an import does with them."""
+
+    due: list[BankTransfer]
+    """The transfers that an import credits."""
+    credited: list[BankTransfer]
+    unmatched: list[BankTransfer]
+    """The transfers that staff must assign or dismiss."""
+    ignored: list[BankTransfer]
+    """The entries that are never credited, and need nobody's attention."""
+
+    @property
+    def has_news(self) -> bool:
+        """Whether an import would credit or record anything."""
+        return bool(self.due) or not all(transfer.is_recorded for transfer in self.unmatched)
+
+
+def group_transfers(transfers: Iterable[BankTransfer]) -> Transfers:
+    """Group the transfers of a preview or of a finished import."""
+    groups = Transfers([], [], [], [])
+    by_state = {State.MATCHED: groups.due, State.CREDITED: groups.credited, State.DISMISSED: groups.ignored}
+    for transfer in transfers:
+        by_state.get(State(transfer.state), groups.unmatched if transfer.id else groups.ignored).append(transfer)
+    return groups
+
+
+def request_import(statement: BankStatement, preview: Iterable[BankTransfer]) -> ImportStatementRequest:
+    """Return the request that credits exactly the transfers that the ``preview`` shows as due."""
+    request = ImportStatementRequest(statement=statement)
+    for entry, transfer in zip(request.statement.entries, preview, strict=True):
+        entry.account = transfer.entry.account if transfer.state == State.MATCHED else ""
+    return request
+
+
+def describe_state(state: int, reason: int = 0) -> str:
+    """Return what has become of a transfer. ``reason`` is the `Reason` for a declined deposit."""
+    if state != State.DECLINED:
+        return _STATES[State(state)]
+    return f"Declined, because {describe_declined_deposit(reason)}"
+
+
+def describe_declined_deposit(reason: int) -> str:
+    """Return the `Reason` for which a bank declined a deposit or a withdrawal."""
+    return _DECLINES.get(Reason(reason), Reason(reason).name.lower().replace("_", " "))
+
+
+def count_and_total(amounts_minor: Iterable[int], currency: str) -> str:
+    """Return a text such as "€70.00 in 3 transfers"."""
+    amounts = list(amounts_minor)
+    noun = "transfer" if len(amounts) == 1 else "transfers"
+    return f"{format_money(sum(amounts), currency)} in {len(amounts):,} {noun}"

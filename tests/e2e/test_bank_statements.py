@@ -1,0 +1,204 @@
+"""Staff without a shell credit a campus's top-ups from bank statements, in a cluster made by `cluster init`.
+
+To save screenshots, set the environment variable SCREENSHOTS to a directory.
+"""
+
+import json
+import os
+import re
+import signal
+from types import SimpleNamespace
+
+import pytest
+from playwright.sync_api import expect
+
+from nodes.core.top_up import reference_of
+from tests.support import camt
+from tests.support.browser import Device, button, confirm, look_at
+from tests.support.running_cluster import call
+from tests.support.timing import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(400)]
+
+INIT = "init", "--name=Campus Pay", "--currency=EUR", "--time-zone=UTC", "--bank=UNI", "--free-ports"
+MEMBERS = [f"m{number}" for number in range(20)]
+
+
+@pytest.fixture(scope="module")
+def campus(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("campus")
+
+    def run(*arguments, expect=0):
+        done = call(folder, *map(str, arguments))
+        assert expect in (None, done.returncode), done.stdout + done.stderr
+        return done.stdout
+
+    run(*INIT, f"--iban={camt.IBAN}", "--account-holder=Student Union")
+    try:
+        run("up")
+        rows = [f"{name},UNI,Anna Schmidt,{name}@campus.example" for name in MEMBERS]
+        (folder / "members.csv").write_text("\n".join(["name,bank,display_name,email", *rows]))
+        run("user", "import", folder / "members.csv", "--links", folder / "links.csv")
+        links = {
+            name: re.search(r"http\S+", run("user", "add", name, "--role", "operator", "--invite"))[0]
+            for name in ("olga", "omar")
+        }
+        console_url = links["olga"].partition("/activate")[0]
+        yield SimpleNamespace(folder=folder, run=run, links=links, console_url=console_url, passkeys={})
+    finally:
+        call(folder, "down")
+
+
+@pytest.fixture
+def operators(campus, open_page):
+    """The pages of Olga and Omar, who have logged in with their passkeys."""
+    pages = []
+    for name, link in campus.links.items():
+        pages.append(page := open_page(campus, "", "/login"))
+        device = Device(page, campus.passkeys.get(name, ()))
+        if name not in campus.passkeys:
+            page.goto(link)
+            button(page, "Create a passkey").click()
+            page.get_by_role("link", name="Log in").click()
+        button(page, "Log in with a passkey").click()
+        expect(button(page, "Log out")).to_be_visible()
+        page.device = device
+    yield pages
+    campus.passkeys = {name: page.device.credentials for name, page in zip(campus.links, pages, strict=True)}
+
+
+def transfer(text, amount, day, **options):
+    payer = camt.tag("RltdPties/Dbtr/Nm", "Anna Schmidt")
+    return camt.entry(camt.detail(text, payer), amount=amount, day=f"<Dt>2026-03-{day:02}</Dt>", **options)
+
+
+def top_up(member, amount, day, **options):
+    return transfer(f"Top-up {reference_of(f'{member}@UNI').lower()}", amount, day, **options)
+
+
+def balances(campus):
+    accounts = json.loads(campus.run("account", "ls", "-o", "json"))["accounts"]
+    return {each["account"].removesuffix("@UNI"): int(each.get("posted_minor", 0)) for each in accounts}
+
+
+def gains(campus, before):
+    return {name: minor - before[name] for name, minor in balances(campus).items() if minor != before[name]}
+
+
+def choose(form, content):
+    form.locator("[type=file]").set_input_files({"name": "upload", "mimeType": "text/plain", "buffer": content})
+    form.get_by_role("button", name="Preview").click()
+
+
+def preview(page, content):
+    page.goto("/top-ups")
+    choose(form := page.get_by_role("form", name="Upload a bank statement"), content)
+    return form
+
+
+def accept(proposer, approver):
+    approver.goto(proposer.get_by_role("link", name="View the proposal").get_attribute("href"))
+    button(approver, "Accept").click()
+    expect(approver.get_by_text("The change has taken effect")).to_be_visible()
+
+
+@pytest.mark.ci
+def test_overlapping_statements_credit_each_transfer_once_and_staff_assign_the_rest(campus, operators):
+    (olga, omar), before = operators, balances(campus)
+    monday = [top_up("m1", "20.00", 2), top_up("m1", "20.00", 2), transfer("lunch money", "7.00", 2)]
+    ignored = [top_up("m3", "5.00", 2, direction="DBIT"), top_up("m3", "6.00", 2, status="PDNG")]
+    form = preview(olga, camt.file_of(*monday, *ignored))
+    expect(form.locator("summary")).to_contain_text(["€40.00 in 2", "€7.00 in 1", "2"])
+    look_at(olga, "statement-preview")
+    button(olga, "Import the statement").click()
+    expect(olga.get_by_text("Waiting for a second operator")).to_be_visible()
+    assert not gains(campus, before)
+    accept(olga, omar)
+    look_at(omar, "statement-proposal")
+    assert gains(campus, before) == {"m1": 4000}
+
+    # The daily job gets a later export, in another version of the format.
+    (path := campus.folder / "week.xml").write_bytes(
+        camt.file_of(*monday, top_up("m2", "30.00", 3), name="camt.053.001.04")
+    )
+    report = json.loads(campus.run("account", "deposit-statement", path, "--yes", "-o", "json", expect=3))
+    assert [len(report[name]) for name in ("credited", "credited_earlier", "unmatched")] == [1, 2, 1]
+    expect(preview(omar, path.read_bytes())).to_contain_text("nothing new")
+
+    olga.goto("/top-ups")
+    look_at(olga, "top-ups")
+    olga.locator("#unmatched").get_by_role("link", name="Anna Schmidt").click()
+    olga.get_by_label("Search").fill("m4@campus")
+    button(olga, "Search").click()
+    expect(olga.get_by_role("link", name="Choose")).to_have_count(1)
+    look_at(olga, "transfer")
+    olga.get_by_role("link", name="Choose").click()
+    expect(olga.get_by_role("form", name="Credit €7.00")).to_be_visible()
+    confirm(olga, "she called")
+    accept(olga, omar)
+    olga.goto("/top-ups")
+    expect(olga.locator("#unmatched").get_by_role("link")).to_have_count(0)
+    campus.run("account", "deposit-statement", path, "--yes")
+    assert gains(campus, before) == {"m1": 4000, "m2": 3000, "m4": 700}
+
+
+def test_a_bad_file_is_explained_and_a_file_that_was_swapped_after_its_preview_is_previewed_again(
+    campus, operators
+):
+    olga, entry = operators[0], top_up("m5", "1.00", 5)
+    other_account = camt.document(camt.statement(entry, account=camt.tag("IBAN", "NL91ABNA0417164300")))
+    hostile = camt.file_of(entry, prolog='<!DOCTYPE x [<!ENTITY e SYSTEM "file:///etc/passwd">]>')
+    for content in other_account, hostile, camt.file_of(entry)[:-9]:
+        expect(preview(olga, content).locator(".notice.red")).to_be_visible()
+        expect(button(olga, "Import the statement")).to_have_count(0)
+    form = preview(olga, camt.file_of(entry))
+    expect(form).to_contain_text("€1.00 in 1")
+    swapped = {"name": "upload", "mimeType": "text/xml", "buffer": camt.file_of(top_up("m5", "900.00", 5))}
+    form.locator("[type=file]").set_input_files(swapped)
+    button(olga, "Import the statement").click()
+    expect(form).to_contain_text("€900.00 in 1")
+    expect(olga.get_by_text("Waiting for a second operator")).to_have_count(0)
+
+
+def test_a_list_that_the_page_has_deposited_is_complete_for_the_command_too(campus, operators):
+    (olga, omar), before = operators, balances(campus)
+    (path := campus.folder / "list.csv").write_text("account;amount\nm6@UNI;12,50\nm7@UNI;3\n")
+    olga.goto("/top-ups")
+    form = olga.get_by_role("form", name="from a list")
+    form.get_by_label("Name of the list").fill("allowance-1")
+    form.get_by_label("Text for the members").fill("Allowance")
+    choose(form, b"account,amount\nnobody@UNI,1\n")
+    expect(form.get_by_role("listitem")).to_contain_text("Line 2")
+    choose(form, path.read_bytes())
+    expect(form).to_contain_text("€15.50 in 2")
+    look_at(olga, "list-preview")
+    button(olga, "Deposit").click()
+    accept(olga, omar)
+    campus.run("account", "deposit-file", path, "--id", "allowance-1", "--reason", "Allowance", "--yes")
+    assert gains(campus, before) == {"m6": 1250, "m7": 300}
+
+
+def test_a_statement_of_2000_entries_is_finished_after_the_gateway_is_killed_during_it(campus, operators):
+    (olga, omar), before = operators, balances(campus)
+    content = camt.file_of(*(top_up(member, "1.00", 10 + day % 10) for member in MEMBERS for day in range(100)))
+    expect(preview(olga, content)).to_contain_text("€2,000.00 in 2,000")
+    button(olga, "Import the statement").click()
+    omar.goto(link := olga.get_by_role("link", name="View the proposal").get_attribute("href"))
+    nodes = json.loads(campus.run("status", "-o", "json", expect=None))["nodes"]
+    pids = {node["name"]: node["pid"] for node in nodes}
+    os.kill(pids["UNI"], signal.SIGSTOP)  # so that the import cannot end before the kill
+    try:
+        button(omar, "Accept").click()
+        wait_until(lambda: olga.goto("/top-ups") and olga.locator("#unmatched a").count(), "the records")
+        os.kill(pids["gateway"], signal.SIGKILL)
+    finally:
+        os.kill(pids["UNI"], signal.SIGCONT)
+    wait_until(lambda: call(campus.folder, "account", "ls", "--of", "m1").stdout.count("m1@UNI"), "the restart")
+    omar.goto(link)
+    if omar.url.partition("?")[0].endswith("/login"):
+        button(omar, "Log in with a passkey").click()
+    look_at(omar, "statement-interrupted") if os.environ.get("SCREENSHOTS") else None
+    omar.get_by_role("button", name="Finish").click()
+    expect(omar.get_by_text("The change has taken effect")).to_be_visible(timeout=120_000)
+    assert gains(campus, before) == dict.fromkeys(MEMBERS, 10_000)
+    assert "all records agree" in campus.run("audit")
