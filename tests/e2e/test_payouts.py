@@ -174,11 +174,17 @@ def test_one_proposal_pays_all_stalls_and_no_other_payout_is_proposed_while_it_w
 
 def test_a_stall_that_spends_its_takings_while_the_proposal_waits_is_left_for_a_repeat(cluster):
     spender, window = add_stall(cluster, "10"), close_window(cluster)
+    following = close_window(cluster)
     with second_operator(cluster) as approver, cluster.client(spender.partition("@")[0]) as owner:
         link = pay_out(cluster, window, {spender: 1000}).attribute("a", "href")
         owner.pay(spender, "alice@ICICI", "1", "INR")
         approver.get(link).form("/accept").submit()
         wait_until(lambda: offers(cluster, window).get(spender) == 900, "the end of the proposal")
+        assert cluster.dave.get(f"{window}/payouts").texts(".badge.red").count("declined") == 1
+        # The approver could still finish this proposal, which would pay the same takings again.
+        assert offers(cluster, following) == {}
+        approver.get(link).form("/reject").submit()
+        assert offers(cluster, following)[spender] == 900
     assert paid(cluster, window) == {}
     assert pay_out(cluster, window, {spender: 900}).location
     assert paid(cluster, window) == {spender: "9.00"}
@@ -200,7 +206,7 @@ def test_staff_meet_no_protocol_and_no_command_and_can_pay_out_on_a_phone(cluste
         check(path.replace("/", "-")[1:13])
     expect(page.locator("#summary")).to_contain_text(re.compile(r"alice.* to Campus Café.* \d\d:\d\d", re.I))
     page.get_by_text("Technical details").click()
-    cluster.dave.get(f"/reversals/{sale.transaction_id}", amount="1").form(reason="cold").submit()
+    cluster.dave.get(f"/reversals/{sale.transaction_id}").form(reason="cold").submit()
     expect(page.locator(".headline .badge")).to_contain_text("refunded")
     expect(page.locator(".commit")).to_be_visible()
 

@@ -6,7 +6,7 @@ or for another window. It is paid no more than is available. Whatever remains is
 """
 
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Annotated
@@ -45,6 +45,7 @@ class Payout:
 
     result: pb.FundingResult
     """The preview of withdrawing the whole balance, or the payout if it has committed."""
+    name: str
     closing_minor: int
     withdrawals: list[Payment]
     """The account's committed withdrawals since the window was closed."""
@@ -115,23 +116,22 @@ async def _read_payouts(console: StaffConsole, session: Session, window: settlem
     stalls = await read_stalls(console, session, window.number, STATEMENT_TIMEOUT_S)
     withdrawals = await _read_withdrawals(console, session, window.until_sequence)
     # The cluster cannot withdraw from a bank that has left, or that keeps its own ledger.
-    closing_minor = Counter(
-        {it.account: int(it.closing_minor) for it in stalls if not (it.is_bank_retired or it.has_own_ledger)}
-    )
+    owed = {stall.account: stall for stall in stalls if not (stall.is_bank_retired or stall.has_own_ledger)}
     # A payout must stay in the spreadsheet even if its owner is no longer a stall.
     reason = _REASON.format(window.number)
     former = [account for account, found in withdrawals.items() if any(it.memo == reason for it in found)]
-    if not (whole_balances := dict.fromkeys([*closing_minor, *former], 0)):
+    if not (whole_balances := dict.fromkeys([*owed, *former], 0)):
         return []
     query = pb.PreviewBatchRequest(batch=_to_batch(window.number, whole_balances))
     preview = await session.call(
         console, lambda gateway: gateway.funding.PreviewBatch, query, deadlines.slow_call_s
     )
-    payouts = [
-        Payout(result, closing_minor[result.row.account], withdrawals.get(result.row.account, []))
-        for result in preview.results
-    ]
-    return [payout for payout in payouts if payout.is_paid or payout.account in closing_minor]
+    payouts = []
+    for result in preview.results:
+        stall = owed.get(result.row.account)
+        name, closing_minor = (stall.merchant_name, int(stall.closing_minor)) if stall else (result.name, 0)
+        payouts.append(Payout(result, name, closing_minor, withdrawals.get(result.row.account, [])))
+    return [payout for payout in payouts if payout.is_paid or payout.account in owed]
 
 
 async def _find_unfinished(console: StaffConsole, session: Session, number: int) -> proposal_pb2.Proposal | None:
@@ -146,7 +146,7 @@ async def _find_unfinished(console: StaffConsole, session: Session, number: int)
         ):
             return proposal
         # An interrupted payout for this window has the same row IDs, so it is safe to propose the rest again.
-        if windows - {number} and proposal.state == proposal_pb2.PROPOSAL_STATE_UNCONFIRMED:
+        if windows - {number} and proposal.can_finish:
             return proposal
     return None
 
@@ -215,7 +215,7 @@ async def export_payouts(
         result, currency, zone = payout.result, console.config.currency, ZoneInfo(console.config.time_zone)
         times = (it.decided_at for it in payout.withdrawals if it.transaction_id == result.transaction_id)
         reference = f"{_REASON.format(number)} Ref {short_reference(result.transaction_id)}"
-        cells = result.name, payout.account, Amount(result.row.amount_minor, currency), currency, reference
+        cells = payout.name, payout.account, Amount(result.row.amount_minor, currency), currency, reference
         return *cells, number, next((at.ToDatetime(zone) for at in times), None), result.transaction_id
 
     async def pages() -> RowPages:
