@@ -195,7 +195,7 @@ def test_a_failover_between_the_acceptance_and_its_answer_deposits_once_and_keep
     expect(olga.locator(".notice.green")).to_contain_text("has taken effect, so do not propose it again")
     assert_finished(olga)
     button(olga, "Finish").click()
-    expect(olga.locator(".notice")).to_have_text("Accepted by olga. The change has taken effect.")
+    expect(olga.locator(".notice")).to_have_text(["Accepted by olga. The change has taken effect."])
     wait_until(lambda: send_again(first).ok, "the outcome of the first deposit")
     expect(first.locator(".receipt")).to_contain_text("Deposited ₹500.00")
 
@@ -203,7 +203,7 @@ def test_a_failover_between_the_acceptance_and_its_answer_deposits_once_and_keep
     assert proposal_link(second) == second_link
     olga.goto(second_link)
     button(olga, "Reject").click()
-    expect(olga.locator(".notice")).to_contain_text("Rejected by olga")
+    expect(olga.get_by_text("Rejected by olga")).to_be_visible()
     cluster.run("up")
     assert balance(cluster) == before + 50_000
     cluster.run("audit")

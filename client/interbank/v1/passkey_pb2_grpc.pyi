@@ -6,7 +6,7 @@ passkeys.
 
 A user who has a passkey has no password. In a session, such a user must use the passkey to confirm every
 transaction that involves a bank, the creation of an API key, and the addition or removal of a passkey. An
-operator must also confirm every administrative change, except protective changes such as freezing an account or
+operator must also confirm every administrative change, even a protective one such as freezing an account or
 disabling a user. A user of an OpenID Connect provider confirms calls in the same way, but cannot log in with a
 passkey.
 

@@ -73,7 +73,7 @@ async def list_proposals(request: Request, console: CurrentConsole, session: Cur
     """Show the waiting proposals, and the proposals that have ended within the last day."""
     listed, waiting = await _list(console, session)
     proposals = sorted(listed.proposals, key=lambda proposal: not _is_open(proposal))
-    return page(request, "proposals.html.j2", proposals=proposals, waiting_proposals=waiting, link=_link)
+    return page(request, "proposals.html.j2", listed=proposals, waiting_proposals=waiting, link=_link)
 
 
 @router.get("/{proposal_id}")
