@@ -2159,6 +2159,39 @@ def test_a_user_is_added_once_and_neither_the_link_nor_the_password_is_shown_aga
     assert not re.search(f"{token}|{NEW_PASSWORD}|dave123|argon2".encode(), logs)
 
 
+def test_one_form_adds_and_invites_a_stall(cluster, visit):
+    fields = {"name": "Kiosk", "merchant_name": "The Kiosk", "bank": "HDFC", "operator_password": "dave123"}
+    form = visit("dave").get("/users/_new/merchant").form(reason="new stall", **fields)
+    assert form.submit(merchant_name="").status == 400
+    assert activate(form.submit().texts(".secret")[0], NEW_PASSWORD).status == 200
+    stall = find_user(cluster, "kiosk")
+    assert (stall.merchant.name, stall.merchant.is_cashier, len(stall.accounts)) == ("The Kiosk", False, 1)
+
+
+def test_a_secured_and_disabled_members_page_offers_a_new_login_in_one_form(cluster, visit, newcomer):
+    dave = visit("dave")
+    for verb in ("disable", "secure"):
+        user_form(dave, newcomer, verb).submit()
+    form = dave.get(f"/users/{newcomer}").follow("#task a").form(reason="why", operator_password="dave123")
+    assert form.submit(operator_password="").status == 403
+    activate(form.submit().texts(".secret")[0], NEW_PASSWORD)
+    assert is_logged_in(log_in(cluster, newcomer, NEW_PASSWORD))
+
+
+def test_the_amount_to_pay_a_leaving_member_appears_only_once_it_is_withdrawn(cluster, visit, newcomer):
+    dave, url = visit("dave"), f"/users/{newcomer}"
+    outdated = dave.get(f"{url}/leave").form(reason="graduated")
+    cluster.alice.pay("alice@ICICI", f"{newcomer}@ICICI", "1.23", "INR")
+    assert outdated.submit().select(".notice.red")
+    assert not dave.get(url).select("#task")
+    form = dave.get(f"{url}/leave").form(reason="graduated")
+    with cluster.gateway.losing_responses("admin.OffboardUser"):
+        assert form.submit().status == 503
+    assert form.submit().status == 200
+    [instruction] = dave.get(url).texts("#task .notice.green")
+    assert ("₹101.23" in instruction, balance(cluster, f"{newcomer}@ICICI")) == (True, 0)
+
+
 @pytest.mark.parametrize(
     ("verb", "is_protective", "home"),
     [

@@ -138,6 +138,40 @@ def test_securing_locks_a_user_out_and_the_command_to_enable_them_restores_their
         assert [key.status for key in charlie.api_keys()] == ["active"]
 
 
+def test_a_new_cashier_her_lost_phone_and_her_departure_take_one_proposal_each(cluster, open_page):
+    phone = {"viewport": {"width": 390, "height": 844}}
+    dave, olga = open_page(cluster, "dave", "/users", **phone), open_page(cluster, "olga", **phone)
+
+    def propose_and_accept(**fields):
+        for name, text in fields.items():
+            dave.locator(f"[name={name}]").fill(text)
+        confirm(dave, "why")
+        olga.goto(link := proposal_link(dave))
+        button(olga, "Accept").click()
+        expect(olga.get_by_text("The change has taken effect")).to_be_visible()
+        dave.goto(link)
+
+    def activate_with_both_parts(password):
+        url, code = (page.locator(".secret").inner_text() for page in (dave, olga))
+        assert [activate(url, password, given).status for given in ("", code)] == [404, 200]
+
+    dave.get_by_role("link", name="Add a cashier").click()
+    dave.locator("[name=bank]").select_option("HDFC")
+    propose_and_accept(merchant_name="Cash Desk", name="desk", float_amount="50", operator_password="dave123")
+    activate_with_both_parts("seven green kettles")
+
+    dave.goto("/users/desk")
+    button(dave, "Replace a lost phone…").click()
+    propose_and_accept(operator_password="dave123")
+    activate_with_both_parts("eight yellow kettles")
+
+    dave.goto("/users/desk")
+    button(dave, "Let them leave…").click()
+    propose_and_accept()
+    dave.goto("/users/desk")
+    expect(dave.locator("#task li", has_text="₹50.00").locator(".badge")).to_have_text("done")
+
+
 @pytest.mark.ci
 def test_it_takes_two_operators_to_close_a_window_and_to_settle_it(cluster, open_page):
     cluster.shell("alice", "pay bob@HDFC 7 from ICICI")

@@ -136,7 +136,10 @@ async def _find_obstacle(engine: PaymentEngine, name: str, bank: str, amount_min
 
 async def list_task_steps(request: KeyedRequest, state: GatewayState) -> list[ProposalStep]:
     """Return the steps of a request, or none if the request is not a task."""
-    name, use = codec.parse_name(request.name), await check_key(request, state)
+    try:
+        name, use = codec.parse_name(request.name), await check_key(request, state)
+    except FailedPrecondition:  # Another request has taken the key, so this one can never run.
+        return []
     if not (use.fingerprint and use.fingerprint.task):
         return []
     record = use.earlier or use.begun

@@ -48,7 +48,7 @@ PAGES = (
     "/top-ups",
     "/top-ups/{}",
     "/users",
-    "/users/_new/{}",
+    "/users/_new/merchant",
     "/users/{}",
     "/users/{}/leave",
     "/users/{}/lost-phone",

@@ -37,6 +37,7 @@ class _Order(BaseModel):
 class _NewMerchant(_Order):
     """A new stall or cashier. The amounts are as they were typed, and an empty limit means the default."""
 
+    kind: _Kind = "stall"
     name: UserName = ""
     merchant_name: str = ""
     bank: str = ""
@@ -52,18 +53,17 @@ class _Departure(_Order):
     amount_minor: list[Annotated[int, Field(ge=0, lt=2**63)]] = []
 
 
-@router.get("/_new/{kind}")
-async def show_addition(request: Request, _: CurrentSession, kind: _Kind) -> Response:
+@router.get("/_new/merchant")
+async def show_addition(request: Request, _: CurrentSession, kind: _Kind = "stall") -> Response:
     """Show the form that adds a stall or a cashier."""
     return page(request, "user_tasks_add.html.j2", kind=kind, key=uuid4().hex)
 
 
-@router.post("/_new/{kind}", dependencies=[requires_role_for("AdminService/AddUser")])
+@router.post("/_new/merchant", dependencies=[requires_role_for("AdminService/AddUser")])
 async def add_merchant(
     request: Request,
     console: CurrentConsole,
     session: CurrentSession,
-    kind: _Kind,
     order: Annotated[_NewMerchant, Form()],
 ) -> Response:
     """Add and invite a stall or a cashier, and deposit a cashier's float."""
@@ -76,7 +76,7 @@ async def add_merchant(
             name=order.name,
             role="ROLE_CUSTOMER",
             accounts=[pb.UserAccount(bank=order.bank)],
-            merchant=pb.Merchant(name=order.merchant_name.strip(), is_cashier=kind == "cashier"),
+            merchant=pb.Merchant(name=order.merchant_name.strip(), is_cashier=order.kind == "cashier"),
             limits=pb.UserLimits(
                 per_payment_minor=parse("largest top-up", order.per_payment),
                 per_day_minor=parse("total per day", order.per_day),

@@ -154,7 +154,7 @@ USERS = [
     if role is Role.CUSTOMER
     else DeclaredUser(name, role, PASSWORD_HASH)
     for name, role in _ROLES.items()
-]
+] + [DeclaredUser("zoe", Role.CUSTOMER, PASSWORD_HASH)]  # She has no account, so she can leave again and again.
 ADMITTED = {"HDFC": Bank("HDFC", bic="HDFCINBB", iban=IBAN), "ICICI": Bank("ICICI")}
 _COMMON_SERVICES = [
     "interbank.v1.AuditService",

@@ -526,7 +526,7 @@ KEYED = [
     ("ChangeUser", {"name": "bob", "remove_per_day_limit": True, **AS_DAVE}),  # This changes nothing.
     ("ChangeUser", {"name": "eve", "role": Role.CUSTOMER, **AS_DAVE}),
     ("SecureUser", {"name": "bob", "reason": "why"}),
-    ("OffboardUser", {"name": "alice", "reason": "why"}),
+    ("OffboardUser", {"name": "zoe", "reason": "why"}),
 ]
 
 
@@ -542,6 +542,7 @@ def test_every_method_with_a_key_is_tested_below_or_derives_a_transaction_id_fro
 async def test_a_key_belongs_to_one_request_even_after_other_changes_and_a_restart(
     desk, method, fields, second_approver
 ):
+    await desk.gateway.add("zoe")  # She has no account, and can therefore leave without a bank.
     await desk.require(second_approver=second_approver)
     if second_approver:
         proposal = await desk.propose(method, idempotency_key="k", **fields)
