@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo
 
 from fastapi import APIRouter, Form, Request, Response
 
-from interbank import ClientError, FailedPrecondition, PermissionDenied, Unauthenticated
+from interbank import ClientError, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unauthenticated
 from interbank.csv_writer import Amount, Dialect, Row
 from interbank.deadlines import deadlines
 from interbank.feed import STATEMENT_TIMEOUT_S
@@ -89,7 +89,7 @@ async def _read_window(console: StaffConsole, session: Session, number: int) -> 
     query = settlement_pb2.GetWindowRequest(number=number)
     window = (await session.call(console, lambda gateway: gateway.settlement.GetWindow, query)).window
     if window.state == settlement_pb2.WINDOW_STATE_OPEN:
-        raise FailedPrecondition(f"window {number} is still open; close it before you pay out the stalls")
+        raise NotFound(f"window {number} has no payouts, because it is still open")
     return window
 
 
@@ -189,9 +189,9 @@ async def pay_out(
 
 
 def _check_amounts(ticked: list[str], payouts: Iterable[Payout]) -> dict[str, int]:
-    """Return the amounts that the operator saw, without the stalls that are paid. Raises `FailedPrecondition`."""
+    """Return the amounts that the operator saw, without the stalls that are paid. Raises `ClientError`."""
     if not ticked:
-        raise FailedPrecondition("tick at least one stall")
+        raise InvalidArgument("tick at least one stall")
     by_account, amounts_minor = {payout.account: payout for payout in payouts}, {}
     for account, _, minor in (value.partition("=") for value in ticked):
         payout = by_account.get(account)
