@@ -981,6 +981,25 @@ def test_a_passkey_replaces_the_password_and_confirms_exactly_one_payment_or_app
     assert (state(form.submit(confirmation)), balance(cluster, f"{newcomer}@ICICI")) == ("receipt", 9_650)
 
 
+def test_each_task_takes_one_confirmation_with_the_operators_passkey(cluster, newcomer):
+    owner = log_in(cluster, user := add_user(cluster, "ROLE_OPERATOR"))
+    device = add_passkey(owner.get("/security").form("/passkeys", name="Phone", password=f"{user}123"))
+    cashier = {
+        "name": f"{newcomer}-desk",
+        "merchant_name": f"Desk {newcomer}",
+        "bank": "HDFC",
+        "float_amount": "5",
+    }
+    for path, fields in (
+        ("_new/merchant?kind=cashier", cashier),
+        (f"{newcomer}/lost-phone", {}),
+        (f"{newcomer}/leave", {}),
+    ):
+        form = owner.get(f"/users/{path}").form(reason="why", **fields)
+        assert form.submit(confirm(form, device)).status == 200
+    assert (balance(cluster, f"{newcomer}-desk@HDFC"), balance(cluster, f"{newcomer}@ICICI")) == (500, 0)
+
+
 def test_an_operators_passkey_confirms_a_link_and_no_longer_logs_in_once_it_is_removed(cluster, newcomer):
     owner = log_in(cluster, user := add_user(cluster, "ROLE_OPERATOR"))
     form = owner.get("/security").form("/passkeys", name="Phone", password=f"{user}123")

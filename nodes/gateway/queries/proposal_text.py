@@ -377,12 +377,18 @@ def _describe_securing(request: SecureUserRequest) -> Description:
     return Description(f"Erase the credentials of {name}, who is now locked out", details)
 
 
+async def _describe_member(name: str, state: GatewayState) -> list[_Detail]:
+    """Describe a member so that the approver can tell her from her namesakes."""
+    contact = (await load_people(state.store.registry, [name]))[name].contact
+    return [*await _describe_names(name, state), *([(CONTACT_LABEL, contact)] if contact else [])]
+
+
 async def _describe_replacement(request: SecureUserRequest, engine: PaymentEngine) -> Description:
     user, _ = await engine.query(partial(load_subject, request))
     require_own_login(user)
     details = [
         ("User", user.name),
-        *await engine.query(partial(_describe_names, user.name)),
+        *await engine.query(partial(_describe_member, user.name)),
         ("Status", "The user is locked out now. If you accept, the user is enabled again."),
         ("Effect", _ERASURE),
         _describe_link(request),
@@ -400,7 +406,7 @@ async def _describe_offboarding(request: OffboardUserRequest, engine: PaymentEng
     )
     details = [
         ("User", name),
-        *await engine.query(partial(_describe_names, name)),
+        *await engine.query(partial(_describe_member, name)),
         *(
             ("Withdrawal", f"{format_money(minor, currency)} from {name}@{bank}")
             for bank, minor in amounts.items()

@@ -53,8 +53,8 @@ class _Departure(_Order):
     amount_minor: list[Annotated[int, Field(ge=0, lt=2**63)]] = []
 
 
-@router.get("/_new/merchant")
-async def show_addition(request: Request, _: CurrentSession, kind: _Kind = "stall") -> Response:
+@router.get("/_new/merchant", dependencies=[requires_role_for("AdminService/ListUsers")])
+async def show_addition(request: Request, kind: _Kind = "stall") -> Response:
     """Show the form that adds a stall or a cashier."""
     return page(request, "user_tasks_add.html.j2", kind=kind, key=uuid4().hex)
 

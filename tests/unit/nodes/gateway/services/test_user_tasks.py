@@ -27,7 +27,7 @@ from nodes.rpc.errors import (
 )
 from tests.support.gateway.desk import AS_DAVE, METHODS
 from tests.support.gateway.desk import desk as desk
-from tests.support.gateway.engine import OPERATOR
+from tests.support.gateway.engine import OPERATOR, settle
 from tests.support.gateway.funding import OPENING_MINOR, LedgerConnection
 
 REPLACE = {"name": "bob", "invite": True, "idempotency_key": "form", **AS_DAVE}
@@ -171,6 +171,13 @@ async def test_a_member_stays_locked_out_until_a_repeat_has_revoked_her_mandates
     assert (await load(desk, "bob")).activation.accepts(link.token, "", clock.now_us())
 
 
+async def test_the_approver_finishes_an_interrupted_replacement_after_a_restart(desk, monkeypatch):
+    interrupt(monkeypatch, Revoker, "revoke_granted_mandates")
+    interrupted = await approve(desk, "SecureUser", REPLACE)
+    await desk.restart()
+    assert await can_activate(desk, await desk.accept(interrupted))
+
+
 async def test_an_interrupted_replacement_does_not_undo_a_later_change(desk, monkeypatch):
     await desk.require(second_approver=False)
     interrupt(monkeypatch, Revoker, "revoke_granted_mandates")
@@ -201,7 +208,9 @@ async def test_an_interrupted_addition_needs_an_approver_again_and_deposits_once
 ):
     interrupt(monkeypatch, UserTasks, step)
     assert (await approve(desk, "AddUser", CASHIER)).state != pb.PROPOSAL_STATE_DONE
-    assert (await progress(desk, "AddUser", CASHIER))[2:] == [deposit, LEFT]
+    while (await desk.gateway.users())["desk"].accounts[0].is_pending:
+        await settle(desk.gateway.engine)
+    assert await progress(desk, "AddUser", CASHIER) == [DONE, DONE, deposit, LEFT]
     assert await can_activate(desk, await approve(desk, "AddUser", CASHIER))
     assert not (await desk.call(desk.dave, "AddUser", **CASHIER)).HasField("link")
     assert bank.account("desk").posted == 500
