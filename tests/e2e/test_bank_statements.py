@@ -51,7 +51,7 @@ def campus(tmp_path_factory):
 
 @pytest.fixture
 def operators(campus, open_page):
-    """The pages of Olga and Omar, who have logged in with their passkeys."""
+    """Provide the pages of Olga and Omar, who have logged in with their passkeys."""
     pages = []
     for name, link in campus.links.items():
         pages.append(page := open_page(campus, "", "/login"))
