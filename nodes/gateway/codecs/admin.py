@@ -303,7 +303,9 @@ def _is_bundle(text: str) -> bool:
 
 def merchant_to_proto(merchant: Merchant | None) -> pb.Merchant | None:
     """Encode a merchant's registration. Return None for a user who is not a merchant."""
-    return merchant and pb.Merchant(name=merchant.name, origins=merchant.origins, is_cashier=merchant.is_cashier)
+    if merchant is None:
+        return None
+    return pb.Merchant(name=merchant.name, origins=merchant.origins, is_cashier=merchant.is_cashier)
 
 
 def _limits_to_proto(limits: UserLimits) -> pb.UserLimits:

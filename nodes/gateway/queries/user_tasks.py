@@ -1,4 +1,4 @@
-"""Tells from the gateway's records how far a task (`nodes.gateway.actions.user_tasks`) has come."""
+"""Tells from the gateway's records how far a task (`nodes.gateway.services.user_tasks`) has come."""
 
 from collections.abc import Collection, Mapping
 from functools import partial

@@ -13,7 +13,7 @@ from pydantic import BaseModel, Field, SecretStr
 
 from interbank import ClientError, InvalidArgument, NotFound, PermissionDenied, Unauthenticated
 from interbank.deadlines import deadlines
-from interbank.v1 import account_pb2, payment_pb2
+from interbank.v1 import access_pb2, account_pb2, payment_pb2
 from interbank.v1 import admin_pb2 as pb
 from nodes.http_server.problems import to_problem
 from nodes.web.customers.pages import load_page, page, receipt
@@ -74,7 +74,7 @@ async def add_merchant(
     async def add() -> Response:
         addition = pb.AddUserRequest(
             name=order.name,
-            role="ROLE_CUSTOMER",
+            role=access_pb2.ROLE_CUSTOMER,
             accounts=[pb.UserAccount(bank=order.bank)],
             merchant=pb.Merchant(name=order.merchant_name.strip(), is_cashier=order.kind == "cashier"),
             limits=pb.UserLimits(

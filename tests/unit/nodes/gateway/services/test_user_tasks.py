@@ -15,8 +15,8 @@ from nodes.common.tasks import cancel_all
 from nodes.core.models import Kind
 from nodes.core.roles import Role
 from nodes.gateway.actions.revocations import Revoker
-from nodes.gateway.actions.user_tasks import UserTasks
 from nodes.gateway.queries.proposal_steps import list_steps
+from nodes.gateway.services.user_tasks import UserTasks
 from nodes.rpc.errors import (
     Aborted,
     FailedPrecondition,
