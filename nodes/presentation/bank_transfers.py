@@ -58,7 +58,7 @@ def request_import(statement: BankStatement, preview: Iterable[BankTransfer]) ->
     """Return the request that credits exactly the transfers that the ``preview`` shows as due."""
     request = ImportStatementRequest(statement=statement)
     for entry, transfer in zip(request.statement.entries, preview, strict=True):
-        entry.account = transfer.entry.account if transfer.state == State.MATCHED else ""
+        entry.account = transfer.entry.account if State(transfer.state) is State.MATCHED else ""
     return request
 
 

@@ -129,7 +129,7 @@ async def _run_batch(request: Request, console: Console, session: Session) -> Re
     order.batch.rows.extend(result.row for result in results if result.row.amount_minor)
     if is_done := form.get("previewed") == _digest(order):
         results = (await session.call(console, lambda gateway: gateway.funding.RunBatch, order, timeout_s)).results
-    context = {
+    context: dict[str, object] = {
         "verb": "Deposit" if kind is Kind.DEPOSIT else "Withdraw",
         "committed": [result for result in results if result.outcome == OUTCOME_COMMITTED],
         "left": [result for result in results if result.outcome != OUTCOME_COMMITTED and result.row.amount_minor],
