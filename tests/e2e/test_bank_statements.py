@@ -197,7 +197,7 @@ def test_a_statement_of_2000_entries_is_finished_after_the_gateway_is_killed_dur
     omar.goto(link)
     if omar.url.partition("?")[0].endswith("/login"):
         button(omar, "Log in with a passkey").click()
-    look_at(omar, "statement-interrupted") if os.environ.get("SCREENSHOTS") else None
+    expect(omar.get_by_text("Steps left")).to_be_visible()
     omar.get_by_role("button", name="Finish").click()
     expect(omar.get_by_text("The change has taken effect")).to_be_visible(timeout=120_000)
     assert gains(campus, before) == dict.fromkeys(MEMBERS, 10_000)

@@ -20,8 +20,8 @@ from nodes.gateway.queries.bank_statements import (
     check_resolution,
     find_item,
     match_import,
-    read_names,
 )
+from nodes.gateway.queries.people import read_owner_names
 from nodes.presentation.bank_transfers import count_and_total, describe_state
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument
 
@@ -157,7 +157,7 @@ def _describe_payer(item: Item) -> str:
 
 
 async def _add_names(engine: PaymentEngine, steps: list[ProposalStep]) -> list[ProposalStep]:
-    names = await read_names(engine, {step.account for step in steps})
+    names = await read_owner_names(engine, {step.account for step in steps})
     for step in steps:
         step.name = names[step.account]
     return steps

@@ -25,6 +25,7 @@ from nodes.gateway.codecs.admin import check_field, parse_reason
 from nodes.gateway.codecs.bank_statements import check_actor, entry_of, entry_to_proto, parse_statement
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.funding import load_outcomes
+from nodes.gateway.queries.people import read_owner_names
 from nodes.rpc.errors import FailedPrecondition, NotFound
 from nodes.storage.copy import pages
 
@@ -235,25 +236,9 @@ async def check_resolution(engine: PaymentEngine, request: pb.ResolveTransferReq
 # -- responses ------------------------------------------------------------------
 
 
-async def read_names(engine: PaymentEngine, accounts: Collection[str]) -> dict[str, str]:
-    """Return the merchant name or else the display name of each account's owner, which may be empty."""
-
-    async def read(page: list[str], state: ReadState) -> dict[str, str]:
-        names, users = (
-            await state.store.registry.load_display_names(page),
-            await state.store.registry.load_users(page),
-        )
-        return names | {name: user.merchant.name for name, user in users.items() if user.merchant}
-
-    owners, names = {account: account.partition("@")[0] for account in accounts}, dict[str, str]()
-    for page in pages({*owners.values()}, _PAGE):
-        names |= await engine.read(partial(read, page))
-    return {account: names.get(owner, "") for account, owner in owners.items()}
-
-
 async def encode_items(engine: PaymentEngine, items: Sequence[Item], bank: str = "") -> list[pb.BankTransfer]:
     """Return the items as messages. ``bank`` is the bank of the entries that are never recorded."""
-    names, messages = await read_names(engine, {item.account for item in items}), []
+    names, messages = await read_owner_names(engine, {item.account for item in items}), []
     for page in pages(items, _PAGE):
         messages += [_encode_item(item, names[item.account], bank) for item in page]
         await asyncio.sleep(0)

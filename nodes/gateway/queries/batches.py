@@ -5,7 +5,6 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Collection
 from functools import partial
 
-from interbank.sanitize import quote
 from interbank.v1 import proposal_pb2
 from interbank.v1.funding_pb2 import RunBatchRequest
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE
@@ -16,6 +15,7 @@ from nodes.gateway.batch import ReadState
 from nodes.gateway.codecs.funding import parse_batch, parse_run
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.funding import Series, has_row_id, read_series
+from nodes.gateway.queries.people import read_owner_names
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, Unavailable, idempotency_conflict
 from nodes.storage.search import terms
 from nodes.storage.search.reader import Found, search
@@ -128,23 +128,6 @@ async def _read_funds(connection: BankConnection, users: Collection[str]) -> dic
     return funds
 
 
-async def read_owner_names(engine: PaymentEngine, accounts: Collection[str]) -> dict[str, str]:
-    """Return the merchant name, or else the display name, of the owner of each account that has either."""
-
-    async def read(users: list[str], state: ReadState) -> dict[str, str]:
-        registry = state.store.registry
-        merchants = {
-            name: user.merchant.name for name, user in (await registry.load_users(users)).items() if user.merchant
-        }
-        return await registry.load_display_names(users) | merchants
-
-    owners = {account: account.partition("@")[0] for account in accounts}
-    users, names = sorted(set(owners.values())), dict[str, str]()
-    for start in range(0, len(users), _PAGE):
-        names |= await engine.read(partial(read, users[start : start + _PAGE]))
-    return {account: names[user] for account, user in owners.items() if user in names}
-
-
 async def describe_batch(
     request: RunBatchRequest, engine: PaymentEngine, currency: str
 ) -> tuple[str, list[tuple[str, str]]]:
@@ -159,7 +142,6 @@ async def describe_batch(
     )
     accounts = f"{len(batch.by_account):,} accounts" if len(batch.by_account) > 1 else largest.account
     details = [
-        ("Batch", quote(request.batch.key)),
         ("Deposits" if batch.kind is Kind.DEPOSIT else "Withdrawals", f"{len(rows):,}"),
         ("Total", total),
         ("Largest", f"{batch.money(largest.amount_minor)} for {largest.account}"),
@@ -191,7 +173,7 @@ async def list_batch_steps(request: RunBatchRequest, engine: PaymentEngine) -> l
         return proposal_pb2.ProposalStep(
             action=batch.kind.name.capitalize(),
             account=row.account,
-            name=names.get(row.account, ""),
+            name=names[row.account],
             amount_minor=row.amount_minor,
             note=note,
             state=state,

@@ -11,6 +11,7 @@ from nodes.core.name_search import NameSearch
 from nodes.core.registry import User
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
+from nodes.storage.copy import pages
 from nodes.storage.registry_tables import RegistryReader
 
 _STEP_ROWS = 500
@@ -31,6 +32,19 @@ class Person(NamedTuple):
 async def load_people(registry: RegistryReader, names: Collection[str]) -> dict[str, Person]:
     """Return the `Person` of each named user, by user name. Users who do not exist are omitted."""
     return await _describe(registry, (await registry.load_users(names)).values())
+
+
+async def read_owner_names(engine: PaymentEngine, accounts: Collection[str]) -> dict[str, str]:
+    """Return the merchant name or else the display name of each account's owner, which may be empty."""
+
+    async def read(page: list[str], state: ReadState) -> dict[str, Person]:
+        return await load_people(state.store.registry, page)
+
+    owners, names = {account: account.partition("@")[0] for account in accounts}, dict[str, str]()
+    for page in pages({*owners.values()}, _STEP_ROWS):
+        people = await engine.read(partial(read, page))
+        names |= {user: person.merchant_name or person.display_name for user, person in people.items()}
+    return {account: names.get(owner, "") for account, owner in owners.items()}
 
 
 async def _describe(registry: RegistryReader, users: Collection[User]) -> dict[str, Person]:

@@ -9,7 +9,8 @@ from nodes.gateway.actions.funding import Funder
 from nodes.gateway.actions.submitter import Submitter, actor_of
 from nodes.gateway.codecs.funding import add_rows, parse_batch, parse_run, results_to_proto
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.queries.batches import preview_batch, read_owner_names
+from nodes.gateway.queries.batches import preview_batch
+from nodes.gateway.queries.people import read_owner_names
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import invalid_fields
 

@@ -113,9 +113,9 @@ async def _run_batch(request: Request, console: Console, session: Session) -> Re
     name, reason = (str(form.get(field, "")).strip() for field in ("name", "reason"))
     if not name:
         raise InvalidArgument("give the list a name")
-    file = await asyncio.to_thread(
-        read_funding_file, await _read_upload(form), kind, console.config.currency, reason
-    )
+    content, currency = await _read_upload(form), console.config.currency
+    # Excel saves in this encoding unless it is told to use UTF-8, and the preview would reveal a wrong guess.
+    file = await asyncio.to_thread(read_funding_file, content, kind, currency, reason, encoding="windows-1252")
     if file.errors:
         return page(request, "top_ups_list.html.j2", 400, errors=file.errors)
     batch = funding_pb2.FundingBatch(kind=TransactionKind.ValueType(kind), key=payment_id_from_key(name))
