@@ -11,6 +11,7 @@ therefore compared with the *absent* transfers, which are recorded for its date 
     differs from an absent one only by a missing bank reference         that transfer
     shares a bank reference and a member's reference with one           that transfer
     has the amount of an absent one, and is not another member's        a possible duplicate
+    has the amount and the bank reference of another member's           a possible duplicate
     may be a part of an absent one, or the sum of several               a possible duplicate
     is anything else                                                    new
 
@@ -143,7 +144,7 @@ def identify(statement: Statement, recorded: Collection[BankTransfer]) -> list[B
     """Return the transfer of each entry, or None for an entry that is never recorded. The IDs are distinct.
 
     ``recorded`` must include the account's recorded transfers of the statement's dates. A recorded transfer is
-    returned as it is, except that a new reversal may set its ``is_reversed``.
+    returned as it is.
     """
     stated = dict(_number_entries(statement))
     positions, earlier = defaultdict(list), defaultdict(list)
@@ -156,10 +157,6 @@ def identify(statement: Statement, recorded: Collection[BankTransfer]) -> list[B
     for group, members in positions.items():
         day = [stated[position] for position in members]
         found.update(zip(members, _compare(day, earlier[group], is_first=group[0] == first_date), strict=True))
-    recorded_ids = {transfer.id for transfer in recorded}
-    for position, transfer in stated.items():
-        if transfer.is_reversal and not transfer.is_credit and found[position].id not in recorded_ids:
-            _hold_reversed(transfer, stated, found)
     return [found.get(position) for position in range(len(statement.entries))]
 
 
@@ -253,8 +250,8 @@ def _share_bank_reference(one: BankTransfer, other: BankTransfer) -> bool:
 def _may_overlap(one: BankTransfer, other: BankTransfer) -> bool:
     """Return False if the references show that two transfers are different members' money."""
     if one.reference and other.reference and one.reference != other.reference:
-        # A batch may show the text of only one of its transfers.
-        return one.amount_minor != other.amount_minor and _share_bank_reference(one, other)
+        # A batch may show the text of only one of its transfers, and a forger may have replaced the reference.
+        return _share_bank_reference(one, other)
     return True
 
 
@@ -315,21 +312,38 @@ def _renumber(
 # -- reversals ------------------------------------------------------------------
 
 
-def _hold_reversed(
-    reversal: BankTransfer, stated: dict[int, BankTransfer], found: dict[int, BankTransfer]
-) -> None:
-    """Mark in ``found`` the last unresolved credit on the statement that ``reversal`` seems to take back."""
-    for position, credit in reversed(stated.items()):
-        if (
-            credit.amount_minor == reversal.amount_minor
-            and not credit.is_reversal
-            and credit.booking_date <= reversal.booking_date
-            and found[position].is_open
-            and not found[position].is_reversed
+def find_reversed(
+    statement: Statement, transfers: Sequence[BankTransfer | None], recorded: Collection[BankTransfer]
+) -> set[str]:
+    """Return the IDs of the credits that the statement's new reversals seem to take back.
+
+    ``transfers`` is the result of `identify`. A credit may be on the statement or among the ``recorded`` ones, and
+    may already have been credited. An equal bank reference decides, and otherwise the last unresolved credit is
+    chosen, so that no more money is credited than the real account has kept.
+    """
+    stated = [
+        replace(transfer, text=entry.text, counterparty=entry.counterparty)
+        for transfer, entry in zip(transfers, statement.entries, strict=True)
+        if transfer
+    ]
+    recorded_ids, found = {transfer.id for transfer in recorded}, set[str]()
+    by_amount = defaultdict[int, list[BankTransfer]](list)
+    for credit in {transfer.id: transfer for transfer in (*recorded, *stated)}.values():
+        if not (credit.is_reversal or credit.is_reversed):
+            by_amount[credit.amount_minor].append(credit)
+    for reversal in stated:
+        if not reversal.is_reversal or reversal.is_credit or reversal.id in recorded_ids:
+            continue
+        ranked = [
+            (_share_bank_reference(credit, reversal), credit.is_open, credit.booking_date, position, credit.id)
+            for position, credit in enumerate(by_amount[reversal.amount_minor])
+            if credit.booking_date <= reversal.booking_date
+            and credit.id not in found
             and _have_same_payer(credit, reversal)
-        ):
-            found[position] = replace(found[position], is_reversed=True)
-            return
+        ]
+        if ranked:
+            found.add(max(ranked)[-1])
+    return found
 
 
 def _have_same_payer(one: BankTransfer, other: BankTransfer) -> bool:

@@ -18,6 +18,8 @@ HOLDER_MAX = 70
 """The most characters that a SEPA transfer allows in the name of its recipient."""
 TEXT_MAX = 500
 """The most characters in the operator's explanation of how to top up."""
+MEMO = "Bank transfer of {}"
+"""The memo of a transfer's deposit, with the booking date. The wallet recognizes it, and translates it."""
 
 _DIGITS = 12
 _SEPARATORS = re.compile(r"[\s.\-\u2010-\u2015]+")

@@ -1,6 +1,8 @@
 """Sorts and describes the transfers of a bank statement, for the staff's page, the command and a proposal."""
 
+import json
 from collections.abc import Iterable
+from hashlib import sha256
 from typing import NamedTuple
 
 from interbank.money import format_money
@@ -35,35 +37,70 @@ class Transfers(NamedTuple):
     """The transfers that an import credits."""
     credited: list[BankTransfer]
     unmatched: list[BankTransfer]
-    """The transfers that staff must assign or dismiss."""
+    """The credits that staff must assign or dismiss, including those that the bank is going to decline."""
+    reversals: list[BankTransfer]
+    """The reversals that staff must dismiss."""
     ignored: list[BankTransfer]
     """The entries that are never credited, and need nobody's attention."""
 
     @property
     def has_news(self) -> bool:
         """Whether an import would credit or record anything."""
-        return bool(self.due) or not all(transfer.is_recorded for transfer in self.unmatched)
+        return bool(self.due) or not all(
+            transfer.is_recorded and State(transfer.state) is not State.MATCHED
+            for transfer in (*self.unmatched, *self.reversals)
+        )
 
 
 def group_transfers(transfers: Iterable[BankTransfer]) -> Transfers:
     """Group the transfers of a preview or of a finished import."""
-    groups = Transfers([], [], [], [])
-    by_state = {State.MATCHED: groups.due, State.CREDITED: groups.credited, State.DISMISSED: groups.ignored}
+    groups = Transfers([], [], [], [], [])
+    by_state = {
+        State.MATCHED: groups.due,
+        State.CREDITED: groups.credited,
+        State.DISMISSED: groups.ignored,
+        State.REVERSAL: groups.reversals,
+    }
     for transfer in transfers:
-        by_state.get(State(transfer.state), groups.unmatched if transfer.id else groups.ignored).append(transfer)
+        group = by_state.get(State(transfer.state), groups.unmatched if transfer.id else groups.ignored)
+        (groups.unmatched if transfer.reason else group).append(transfer)
     return groups
 
 
 def request_import(statement: BankStatement, preview: Iterable[BankTransfer]) -> ImportStatementRequest:
-    """Return the request that credits exactly the transfers that the ``preview`` shows as due."""
+    """Return the request that credits only the transfers that the ``preview`` has matched."""
     request = ImportStatementRequest(statement=statement)
     for entry, transfer in zip(request.statement.entries, preview, strict=True):
         entry.account = transfer.entry.account if State(transfer.state) is State.MATCHED else ""
     return request
 
 
+def fingerprint(statement: BankStatement) -> str:
+    """Return 80 bits of a hash of the booked entries, by which two people can tell that they have the same ones.
+
+    Totals are not enough, because a forger can keep them and replace the members' references.
+    """
+    entries = sorted(
+        (
+            it.booking_date,
+            it.amount_minor,
+            it.currency,
+            it.is_credit,
+            it.is_reversal,
+            it.bank_reference,
+            it.text,
+            it.counterparty,
+        )
+        for it in statement.entries
+        if it.is_booked
+    )
+    return sha256(json.dumps([statement.iban, entries]).encode()).digest()[:10].hex(" ", 2).upper()
+
+
 def describe_state(state: int, reason: int = 0) -> str:
     """Return what has become of a transfer. ``reason`` is the `Reason` for a declined deposit."""
+    if state == State.MATCHED and reason:
+        return f"Will be declined, because {describe_declined_deposit(reason)}"
     if state != State.DECLINED:
         return _STATES[State(state)]
     return f"Declined, because {describe_declined_deposit(reason)}"

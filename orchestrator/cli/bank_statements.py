@@ -40,7 +40,8 @@ def deposit_statement(
     credited once, so statements may overlap, and you can repeat the command after an interruption. Staff resolve
     the unmatched transfers in the console, under Top-ups.
 
-    The exit code is 3 if the statement has a transfer that staff must still resolve, and otherwise 0.
+    The exit code is 3 if the statement has a transfer that staff must still resolve, or if it lacks a credit that
+    an earlier statement had for the same dates. Otherwise it is 0.
 
     \b
     Examples:
@@ -58,24 +59,33 @@ def deposit_statement(
     except ValueError as error:
         raise click.ClickException(f"{file}: {error}") from None
     with connect_gateway(config) as gateway:
-        preview = confirm(lambda: gateway.preview_statement(statement)).transfers
-        before = after = group_transfers(preview)
+        preview = confirm(lambda: gateway.preview_statement(statement))
+        before = after = group_transfers(preview.transfers)
+        for transfer in preview.missing:
+            click.echo(
+                f"WARNING: an earlier statement had a credit that this one lacks: {_describe(transfer)}", err=True
+            )
         click.echo(f"credited earlier: {_total(before.credited, config.currency)}", err=True)
         click.echo(f"to credit: {_total(before.due, config.currency)}", err=True)
         if before.has_news and not dry_run:
             if not yes:
                 ask("Import the statement?")
-            request = request_import(statement, preview)
+            request = request_import(statement, preview.transfers)
             request.actor = actor
             after = _import(gateway, request, len(before.due))
-    due = {transfer.id for transfer in before.due}
-    credited = [transfer for transfer in after.credited if transfer.id in due]
-    lines = [_describe(transfer) for transfer in (*after.due, *after.ignored, *after.unmatched)]
+    earlier = {transfer.id for transfer in before.credited}
+    credited = [transfer for transfer in after.credited if transfer.id not in earlier]
+    lines = [_describe(transfer) for transfer in (*after.due, *after.ignored, *after.reversals, *after.unmatched)]
     lines.append(f"unmatched: {_total(after.unmatched, config.currency)}")
     lines.append(f"credited: {_total(credited, config.currency)}" if credited else "no money was moved")
-    groups = {**after._asdict(), "credited": credited, "credited_earlier": before.credited}
+    groups = {
+        **after._asdict(),
+        "credited": credited,
+        "credited_earlier": before.credited,
+        "missing": preview.missing,
+    }
     print_result(output, "\n".join(lines), **{name: list(map(_to_json, rows)) for name, rows in groups.items()})
-    sys.exit(DECLINED if after.unmatched and not dry_run else OK)
+    sys.exit(DECLINED if (after.unmatched or after.reversals or preview.missing) and not dry_run else OK)
 
 
 def _import(gateway: "AdminClient", request: "ImportStatementRequest", count: int) -> "Transfers":

@@ -113,7 +113,9 @@ def test_overlapping_statements_credit_each_transfer_once_and_staff_assign_the_r
     button(olga, "Import the statement").click()
     expect(olga.get_by_text("Waiting for a second operator")).to_be_visible()
     assert not gains(campus, before)
+    own_copy = preview(omar, camt.file_of(*monday, *ignored)).locator("#fingerprint").inner_text()
     accept(olga, omar)
+    expect(omar.locator(".facts")).to_contain_text(own_copy)
     look_at(omar, "statement-proposal")
     assert gains(campus, before) == {"m1": 4000}
 

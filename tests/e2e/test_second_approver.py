@@ -147,6 +147,7 @@ def test_a_new_cashier_her_lost_phone_and_her_departure_take_one_proposal_each(c
             dave.locator(f"[name={name}]").fill(text)
         confirm(dave, "why")
         olga.goto(link := proposal_link(dave))
+        assert dave.request.get("/users/desk").ok or "merchant_name" in fields, "her page opens meanwhile"
         button(olga, "Accept").click()
         expect(olga.get_by_text("The change has taken effect")).to_be_visible()
         dave.goto(link)

@@ -48,7 +48,7 @@ class _BankTransferStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapp
     BANK_TRANSFER_STATE_FOREIGN_CURRENCY: _BankTransferState.ValueType  # 10
     """The entry is not in the cluster's currency, and is never credited."""
     BANK_TRANSFER_STATE_REVERSED: _BankTransferState.ValueType  # 11
-    """A reversal on the same statement seems to take the transfer back, so only an operator can credit it."""
+    """A reversal seems to take the transfer back, so only an operator can credit it."""
 
 class BankTransferState(_BankTransferState, metaclass=_BankTransferStateEnumTypeWrapper):
     """What has become of an entry of a statement."""
@@ -75,7 +75,7 @@ BANK_TRANSFER_STATE_PENDING: BankTransferState.ValueType  # 9
 BANK_TRANSFER_STATE_FOREIGN_CURRENCY: BankTransferState.ValueType  # 10
 """The entry is not in the cluster's currency, and is never credited."""
 BANK_TRANSFER_STATE_REVERSED: BankTransferState.ValueType  # 11
-"""A reversal on the same statement seems to take the transfer back, so only an operator can credit it."""
+"""A reversal seems to take the transfer back, so only an operator can credit it."""
 Global___BankTransferState: typing_extensions.TypeAlias = BankTransferState
 
 @typing.final
@@ -195,7 +195,9 @@ class BankTransfer(google.protobuf.message.Message):
     name: builtins.str
     """The merchant name or the display name of the owner of `entry.account`, if there is one."""
     reason: interbank.v1.payment_pb2.DeclineReason.ValueType
-    """For `BANK_TRANSFER_STATE_DECLINED`, the reason."""
+    """For `BANK_TRANSFER_STATE_DECLINED`, the reason. In a preview, a matched transfer has the reason for which the
+    bank would decline it now, if there is one.
+    """
     transaction_id: builtins.str
     """For `BANK_TRANSFER_STATE_CREDITED`, the ID of the deposit."""
     bank: builtins.str
@@ -253,16 +255,24 @@ class PreviewStatementResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     TRANSFERS_FIELD_NUMBER: builtins.int
+    MISSING_FIELD_NUMBER: builtins.int
     @property
     def transfers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
         """One transfer for each entry, in the same order."""
+
+    @property
+    def missing(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
+        """Up to 1,000 credits that earlier statements had for the same dates, and that this statement lacks. Either a
+        statement does not cover whole days, or one has been altered.
+        """
 
     def __init__(
         self,
         *,
         transfers: collections.abc.Iterable[Global___BankTransfer] | None = ...,
+        missing: collections.abc.Iterable[Global___BankTransfer] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["transfers", b"transfers"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["missing", b"missing", "transfers", b"transfers"]) -> None: ...
 
 Global___PreviewStatementResponse: typing_extensions.TypeAlias = PreviewStatementResponse
 

@@ -7,11 +7,12 @@ from msgspec.structs import asdict
 
 from interbank.money import AMOUNT_MAX, EXPONENTS
 from interbank.names import USER_NAME_RULE, is_user_name
-from interbank.sanitize import escape_unprintable
+from interbank.sanitize import escape_unprintable, quote
 from interbank.v1 import bank_statement_pb2 as pb
 from nodes.core.bank_transfers import BankTransfer, Statement, StatementEntry
 from nodes.core.registry import RegistryChange
 from nodes.gateway.codecs.admin import check_field
+from nodes.rpc.errors import InvalidArgument
 
 ENTRIES_MAX = 5000
 _BANK_REFERENCE_MAX = 70
@@ -23,7 +24,11 @@ def parse_statement(message: pb.BankStatement, settings: RegistryChange | None) 
     """Validate a statement against the registry's newest ``settings``. Raises `InvalidArgument`."""
     iban = "".join(message.iban.split()).upper()
     banks = [bank.name for bank in (settings and settings.banks) or () if iban and bank.iban == iban]
-    check_field("statement.iban", len(banks) == 1, "must be the IBAN of a bank of this cluster")
+    if len(banks) != 1:
+        ours = " or ".join(bank.iban for bank in (settings and settings.banks) or () if bank.iban)
+        advice = f"download the statement of {ours}" if ours else "no bank has an `iban` in cluster.yaml"
+        message_text = f"this statement is for the account {quote(iban)}, which receives no top-ups: {advice}"
+        raise InvalidArgument(message_text, [("statement.iban", "must be the IBAN of a bank of this cluster")])
     assert settings is not None
     check_field("statement.entries", len(message.entries) <= ENTRIES_MAX, f"must be at most {ENTRIES_MAX}")
     if message.HasField("closing_balance_minor"):

@@ -11,18 +11,22 @@ from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1 import proposal_pb2
 from interbank.v1.proposal_pb2 import ProposalStep
 from nodes.core.bank_transfers import State
+from nodes.core.funding import shorten as list_some
 from nodes.gateway.codecs.admin import check_field, parse_reason
 from nodes.gateway.codecs.bank_statements import shorten
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.bank_statements import (
+    MISSING_MAX,
     Item,
     assess,
     check_resolution,
     find_item,
     match_import,
+    predict_declines,
+    read_items,
 )
 from nodes.gateway.queries.people import read_owner_names
-from nodes.presentation.bank_transfers import count_and_total, describe_state
+from nodes.presentation.bank_transfers import count_and_total, describe_state, fingerprint
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument
 
 _Details = list[tuple[str, str]]
@@ -30,7 +34,7 @@ _Details = list[tuple[str, str]]
 
 async def describe_import(request: pb.ImportStatementRequest, engine: PaymentEngine) -> tuple[str, _Details]:
     """Return the title and the details of an import. Raises `RpcError`."""
-    (iban, bank, currency, items, missing), due = await match_import(engine, request)
+    (iban, bank, currency, items, missing, _), due = await match_import(engine, request)
     message = request.statement
     for index, (item, entry) in enumerate(zip(items, message.entries, strict=True)):
         # Another import could make such a transfer creditable, after the approver has read that it is not.
@@ -53,26 +57,36 @@ async def describe_import(request: pb.ImportStatementRequest, engine: PaymentEng
         for item in items
         if item.transfer
         and item.transfer.id not in credited
+        and not item.transfer.is_reversal
         and item.state not in (State.CREDITED, State.DISMISSED)
     ]
     details = [
         ("Bank account", f"{iban} ({bank})"),
         ("Booking dates", period),
         ("Closing balance", closing),
+        ("Fingerprint", fingerprint(message)),
         ("Money in", add_up([item for item in booked if item.entry.is_credit])),
         ("Money out", add_up([item for item in booked if not item.entry.is_credit])),
         ("To be credited now", add_up(due)),
         ("Credited earlier", add_up([item for item in items if item.state is State.CREDITED])),
         ("Left for staff to resolve", add_up(listed)),
     ]
+    if declines := await predict_declines(engine, bank, due):
+        refused = [item for item in due if item.transfer and item.transfer.id in declines]
+        cause = "because an account is frozen or closed, or because of the ceiling"
+        details.append(("Likely to be declined", f"{add_up(refused)}, {cause}"))
     if missing:  # A forger who keeps the totals right must replace real transfers.
         total = count_and_total([transfer.amount_minor for transfer in missing], currency)
-        details.append(
-            ("Warning", f"This statement lacks credits that earlier ones had for these dates: {total}.")
-        )
-    effect = "Members can spend the money immediately. Before you accept, compare the figures with the real bank."
+        accounts = {item.account or "no account" for item in await read_items(engine, missing[:MISSING_MAX])}
+        warning = f"This statement lacks credits that earlier ones had for these dates: {total}, for"
+        details.append(("Warning", f"{warning} {list_some(sorted(accounts))}. One of them may have been altered."))
+    effect = (
+        "Members can spend the money immediately. Before you accept, download the same days from the real bank"
+        " yourself, preview that file under Top-ups, and check that it has the same fingerprint."
+    )
     amount = format_money(sum(item.entry.amount_minor for item in due), currency)
-    return f"Credit {amount} from the bank statement of {period}", [*details, ("Effect", effect)]
+    title = f"Credit {'up to ' if declines else ''}{amount} from the bank statement of {period}"
+    return title, [*details, ("Effect", effect)]
 
 
 async def describe_resolution(request: pb.ResolveTransferRequest, engine: PaymentEngine) -> tuple[str, _Details]:
@@ -119,7 +133,8 @@ async def list_import_steps(request: pb.ImportStatementRequest, engine: PaymentE
 
 def _step_of(item: Item, named: str) -> ProposalStep:
     step = ProposalStep(action="Deposit", account=item.account, note=_describe_payer(item))
-    step.amount_minor = 0 if item.state is State.FOREIGN_CURRENCY else item.entry.amount_minor
+    if item.state is not State.FOREIGN_CURRENCY:
+        step.amount_minor = _signed_minor(item)
     if item.state is State.CREDITED:
         step.state = proposal_pb2.STEP_STATE_DONE
     elif item.state is State.DECLINED:
@@ -128,6 +143,8 @@ def _step_of(item: Item, named: str) -> ProposalStep:
         step.state, step.account = proposal_pb2.STEP_STATE_LEFT, named
     elif item.transfer and item.state is not State.DISMISSED:
         step.action, step.note = "List as unmatched", f"{_explain(item)} · {step.note}"
+        if item.transfer.is_reversal:
+            step.action = "List as a reversal"
         step.state = proposal_pb2.STEP_STATE_DONE if item.stored else proposal_pb2.STEP_STATE_LEFT
     else:
         step.action, step.state = _explain(item), proposal_pb2.STEP_STATE_SKIPPED
@@ -142,13 +159,17 @@ async def list_resolution_steps(request: pb.ResolveTransferRequest, engine: Paym
     step = ProposalStep(
         action="Deposit" if account else "Dismiss",
         account=account,
-        amount_minor=item.entry.amount_minor,
+        amount_minor=_signed_minor(item),
         note=_describe_payer(item),
         state=proposal_pb2.STEP_STATE_LEFT,
     )
     if (item.state, item.account) == (State.CREDITED, account) or (item.state is State.DISMISSED and not account):
         step.state = proposal_pb2.STEP_STATE_DONE
     return await _add_names(engine, [step])
+
+
+def _signed_minor(item: Item) -> int:
+    return item.entry.amount_minor if item.entry.is_credit else -item.entry.amount_minor
 
 
 def _describe_payer(item: Item) -> str:

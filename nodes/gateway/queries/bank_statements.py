@@ -7,6 +7,7 @@ import asyncio
 import re
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Collection, Sequence
+from datetime import date
 from functools import partial
 from typing import NamedTuple
 
@@ -16,22 +17,35 @@ from interbank.money import PAYMENT_MAX
 from interbank.names import format_transaction_id, split_account
 from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1.payment_pb2 import DeclineReason
-from nodes.core.bank_transfers import BankTransfer, State, StatementEntry, identify, state_if_ignored, state_of
+from nodes.core.bank_transfers import (
+    BankTransfer,
+    State,
+    StatementEntry,
+    find_reversed,
+    identify,
+    state_if_ignored,
+    state_of,
+)
 from nodes.core.funding import account_of
-from nodes.core.models import Decision
+from nodes.core.models import Decision, Reason
 from nodes.core.top_up import reference_of
 from nodes.gateway.batch import ReadState
 from nodes.gateway.codecs.admin import check_field, parse_reason
 from nodes.gateway.codecs.bank_statements import check_actor, entry_of, entry_to_proto, parse_statement
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.queries.batches import read_bank
 from nodes.gateway.queries.funding import load_outcomes
 from nodes.gateway.queries.people import read_owner_names
-from nodes.rpc.errors import FailedPrecondition, NotFound
+from nodes.rpc.errors import FailedPrecondition, NotFound, Unavailable
 from nodes.storage.copy import pages
 
 ID_PATTERN = "[0-9a-f]{32}"
+MISSING_MAX = 1000
+"""The most missing transfers that are described one by one."""
 _PAGE = 250
 _HOLDERS_PAGE = 1000
+_REVERSAL_DAYS = 60
+"""How long before a statement the credit that one of its reversals takes back may have been booked."""
 
 
 class Item(NamedTuple):
@@ -66,6 +80,8 @@ class Assessment(NamedTuple):
     items: list[Item]
     missing: list[BankTransfer]
     """The recorded credits of the statement's period that the statement does not contain."""
+    reversed_earlier: list[BankTransfer]
+    """The new records of the credits that the statement takes back, but does not contain."""
 
 
 async def assess(engine: PaymentEngine, message: pb.BankStatement) -> Assessment:
@@ -73,9 +89,14 @@ async def assess(engine: PaymentEngine, message: pb.BankStatement) -> Assessment
     settings = await engine.read(lambda state: state.store.registry.newest_banks())
     statement = await asyncio.to_thread(parse_statement, message, settings)
     dates = sorted(entry.booking_date for entry in statement.entries if entry.is_booked)
-    recorded = await _read_period(engine, statement.iban, dates[0], dates[-1]) if dates else {}
+    first = since = dates[0] if dates else ""
+    if any(entry.is_booked and entry.is_reversal for entry in statement.entries):
+        since = date.fromordinal(max(1, date.fromisoformat(first).toordinal() - _REVERSAL_DAYS)).isoformat()
+    recorded = await _read_period(engine, statement.iban, since, dates[-1]) if dates else {}
     # A day on which nothing is recognized takes quadratic time.
     transfers = await asyncio.to_thread(identify, statement, recorded.values())
+    taken_back = await asyncio.to_thread(find_reversed, statement, transfers, recorded.values())
+    transfers = [replace(it, is_reversed=True) if it and it.id in taken_back else it for it in transfers]
     outcomes, items = await read_outcomes(engine, [*filter(None, transfers)]), []
     for entry, transfer in zip(statement.entries, transfers, strict=True):
         if transfer:
@@ -86,9 +107,11 @@ async def assess(engine: PaymentEngine, message: pb.BankStatement) -> Assessment
     missing = [
         transfer
         for transfer in recorded.values()
-        if not (transfer.is_reversal or transfer.is_dismissed or transfer.is_possible_duplicate)
+        if transfer.booking_date >= first
+        and not (transfer.is_reversal or transfer.is_dismissed or transfer.is_possible_duplicate)
     ]
-    return Assessment(statement.iban, statement.bank, statement.currency, items, missing)
+    reversed_earlier = [replace(recorded[key], is_reversed=True) for key in taken_back & recorded.keys()]
+    return Assessment(statement.iban, statement.bank, statement.currency, items, missing, reversed_earlier)
 
 
 async def match(engine: PaymentEngine, message: pb.BankStatement) -> Assessment:
@@ -121,6 +144,37 @@ async def match_import(engine: PaymentEngine, request: pb.ImportStatementRequest
         if item.state is State.MATCHED and entry.account == item.account:
             due.append(item)
     return assessment, due
+
+
+async def predict_declines(engine: PaymentEngine, bank: str, items: Sequence[Item]) -> dict[str, Reason]:
+    """Return why the bank would now decline some of the matched transfers, by ID. A bank that is down has none."""
+    due = {item.transfer.id: item for item in items if item.transfer and item.state is State.MATCHED}
+    if not due:
+        return {}
+    try:
+        funds, room_minor = await read_bank(
+            engine, bank, [item.account.partition("@")[0] for item in due.values()]
+        )
+    except Unavailable:
+        return {}
+    declines = {}
+    for transfer_id, item in due.items():
+        if item.account in funds and not funds[item.account].is_active:
+            declines[transfer_id] = Reason.PAYEE_CANNOT_RECEIVE
+        elif room_minor is not None and item.entry.amount_minor > room_minor:
+            declines[transfer_id] = Reason.BALANCE_LIMIT_EXCEEDED
+        elif room_minor is not None:
+            room_minor -= item.entry.amount_minor
+    return declines
+
+
+async def read_items(engine: PaymentEngine, transfers: Sequence[BankTransfer]) -> list[Item]:
+    """Return the items of recorded transfers."""
+
+    async def read(page: list[BankTransfer], state: ReadState) -> list[Item]:
+        return await _load_items(state, page)
+
+    return [item for page in pages(transfers, _PAGE) for item in await engine.read(partial(read, page))]
 
 
 def _is_depositable(transfer: BankTransfer) -> bool:

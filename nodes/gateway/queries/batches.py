@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Sequence
 from functools import partial
 
 from interbank.v1 import proposal_pb2
@@ -96,19 +96,29 @@ async def _read_banks(engine: PaymentEngine, batch: Batch) -> tuple[dict[str, Fu
         user, _, bank = account.partition("@")
         users[bank].append(user)
     for bank in sorted(users.keys() & {*engine.banks.connections, *engine.banks.unregistered()}):
-        try:
-            connection = engine.banks.connections[bank]
-            facts = await connection.get_balances(users[bank][0])
-            if facts.has_own_ledger:
-                raise FailedPrecondition(f"{bank} has its own ledger: remove its rows, and enter them there")
-            funds |= await _read_funds(connection, users[bank])
-        except (KeyError, ConnectionError):  # A bank has no connection until it has registered.
-            raise Unavailable(f"{bank} is unavailable", retry_after_s=RETRY_AFTER_S) from None
-        if batch.kind is Kind.DEPOSIT and facts.HasField("ceiling_room_minor"):
-            rooms_minor[bank] = facts.ceiling_room_minor
+        found, room_minor = await read_bank(engine, bank, users[bank])
+        funds |= found
+        if batch.kind is Kind.DEPOSIT and room_minor is not None:
+            rooms_minor[bank] = room_minor
         elif batch.kind is Kind.DEPOSIT:
             batch.warnings.append(f"the ceiling of {bank} cannot be checked, so it may decline some rows")
     return funds, rooms_minor
+
+
+async def read_bank(engine: PaymentEngine, bank: str, users: Sequence[str]) -> tuple[dict[str, Funds], int | None]:
+    """Return the funds of one or more users by account, and the room under the ceiling if the bank reports it.
+
+    Raises `Unavailable`, or `FailedPrecondition` for a bank with its own ledger.
+    """
+    try:
+        connection = engine.banks.connections[bank]
+        facts = await connection.get_balances(users[0])
+        if facts.has_own_ledger:
+            raise FailedPrecondition(f"{bank} has its own ledger: remove its rows, and enter them there")
+        funds = await _read_funds(connection, users)
+    except (KeyError, ConnectionError):  # A bank has no connection until it has registered.
+        raise Unavailable(f"{bank} is unavailable", retry_after_s=RETRY_AFTER_S) from None
+    return funds, facts.ceiling_room_minor if facts.HasField("ceiling_room_minor") else None
 
 
 async def _read_funds(connection: BankConnection, users: Collection[str]) -> dict[str, Funds]:
@@ -150,9 +160,9 @@ async def describe_batch(
         details.append(("Completed earlier", f"{batch.money(done_minor)}, which is not moved again"))
     scope = "whichever batches contain it" if batch.row_ids else "however often this batch is repeated"
     details.append(("Effect", f"Each row moves its money once, {scope}."))
-    details.append(("Reason", shorten(list(dict.fromkeys(row.reason for row in rows)))))
+    details.append(("Reason", shorten(reasons := list(dict.fromkeys(row.reason for row in rows)))))
     title = f"Deposit {total} into" if batch.kind is Kind.DEPOSIT else f"Withdraw {total} from"
-    return f"{title} {accounts}", details
+    return f"{title} {accounts}" + (f": {reasons[0]}" if len(reasons) == 1 else ""), details
 
 
 async def list_batch_steps(request: RunBatchRequest, engine: PaymentEngine) -> list[proposal_pb2.ProposalStep]:

@@ -13,6 +13,8 @@ from msgspec.structs import replace
 
 from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1 import bank_statement_pb2_grpc
+from interbank.v1.payment_pb2 import DeclineReason
+from nodes.core import top_up
 from nodes.core.bank_transfers import BankTransfer, State, is_worth_repeating
 from nodes.core.funding import Row
 from nodes.core.models import Kind
@@ -24,6 +26,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.queries.bank_statements import (
     ID_PATTERN,
+    MISSING_MAX,
     Item,
     check_resolution,
     encode_items,
@@ -32,6 +35,8 @@ from nodes.gateway.queries.bank_statements import (
     match_import,
     page_open_items,
     position_of,
+    predict_declines,
+    read_items,
     read_outcomes,
 )
 from nodes.rpc.context import Context, current_caller
@@ -56,7 +61,13 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
     ) -> pb.PreviewStatementResponse:
         """Return the state of each entry."""
         found = await match(self._engine, request.statement)
-        return pb.PreviewStatementResponse(transfers=await encode_items(self._engine, found.items, found.bank))
+        transfers = await encode_items(self._engine, found.items, found.bank)
+        declines = await predict_declines(self._engine, found.bank, found.items)
+        for transfer in transfers:
+            if transfer.id in declines:
+                transfer.reason = DeclineReason.ValueType(declines[transfer.id])
+        missing = await encode_items(self._engine, await read_items(self._engine, found.missing[:MISSING_MAX]))
+        return pb.PreviewStatementResponse(transfers=transfers, missing=missing)
 
     async def ImportStatement(
         self, request: pb.ImportStatementRequest, context: Context
@@ -69,7 +80,7 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             self._audit.record(
                 current_caller(), "import_statement", iban=found.iban, actor=request.actor, **counts
             )
-            items = await self._record(found.items)
+            items = await self._record(found.items, found.reversed_earlier)
             try:
                 await self._deposit(
                     [(item.transfer, item.account) for item in due if item.transfer], request.actor
@@ -132,7 +143,7 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
     async def _deposit(self, deposits: Sequence[tuple[BankTransfer, str]], actor: str) -> None:
         """Credit each transfer to its account. Raises `Unavailable` if a repeat may credit more of them."""
         rows = [
-            Row(account, transfer.amount_minor, f"Bank transfer of {transfer.booking_date}", transfer.row_id)
+            Row(account, transfer.amount_minor, top_up.MEMO.format(transfer.booking_date), transfer.row_id)
             for transfer, account in deposits
         ]
         if rows and (left := sum(map(is_worth_repeating, await self._funder.order(Kind.DEPOSIT, rows, actor)))):
@@ -149,13 +160,12 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             ]
         )
 
-    async def _record(self, items: Sequence[Item]) -> list[Item]:
-        """Store the transfers that are new or have changed, in one commit, and return the updated items."""
+    async def _record(self, items: Sequence[Item], others: Sequence[BankTransfer] = ()) -> list[Item]:
+        """Store the new or changed transfers and the ``others`` in one commit, and return the updated items."""
         records = [_record_of(item) for item in items]
-        if changed := [
-            record for item, record in zip(items, records, strict=True) if record and record != item.stored
-        ]:
-            await self._engine.query(lambda state: state.store.commit(save_bank_transfers(changed)))
+        changed = [record for item, record in zip(items, records, strict=True) if record and record != item.stored]
+        if changed or others:
+            await self._engine.query(lambda state: state.store.commit(save_bank_transfers([*changed, *others])))
         return [item._replace(stored=record) for item, record in zip(items, records, strict=True)]
 
 

@@ -3,12 +3,14 @@
 English pages use the same formats as the CLI and the shell. Other languages use the formats of the Unicode CLDR.
 """
 
-from datetime import datetime
+from contextlib import suppress
+from datetime import UTC, datetime
 from decimal import Decimal
 
 from babel import dates, numbers
 
-from interbank import money
+from interbank import PaymentView, money
+from nodes.core import top_up
 from nodes.presentation import mandates
 from nodes.web.customers.i18n import ENGLISH, N_, _, current_locale, pgettext
 
@@ -43,6 +45,16 @@ def describe_term(code: str) -> str:
 def describe_kind(kind: str) -> str:
     """Translate the name of a kind of transaction. The kind ``open`` is not the status of the same name."""
     return pgettext("kind of transaction", "open") if kind == "open" else describe_term(kind)
+
+
+def describe_memo(payment: PaymentView) -> str:
+    """Return a transaction's memo, which is translated if the gateway has written it for a bank transfer."""
+    prefix = top_up.MEMO.format("")
+    if payment.kind == "deposit" and payment.memo.startswith(prefix):
+        with suppress(ValueError):
+            day = datetime.strptime(payment.memo.removeprefix(prefix), "%Y-%m-%d").replace(tzinfo=UTC)
+            return _("Bank transfer of %(date)s") % {"date": format_time(day, "%Y-%m-%d")}
+    return payment.memo
 
 
 def describe_period(period: str) -> str:

@@ -104,7 +104,7 @@ def load_templates(*packages: str) -> jinja2.Environment:
     templates.filters.update(qr_code=_to_qr_code, public_qr_code=_to_public_qr_code)
     templates.filters.update(request_state=describe_request_state, transaction_id=transaction_id_from_key)
     templates.filters.update(period=_period_name, describe_period=_per_request(formats.describe_period))
-    templates.filters.update(money=_per_request(formats.format_money))
+    templates.filters.update(money=_per_request(formats.format_money), memo=_per_request(formats.describe_memo))
     templates.filters.update(
         term=_per_request(formats.describe_term),
         kind_term=_per_request(formats.describe_kind),

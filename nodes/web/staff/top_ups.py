@@ -104,6 +104,7 @@ async def _import_statement(request: Request, console: Console, session: Session
         transfers = done.transfers
     context = {"statement": statement, "groups": bank_transfers.group_transfers(transfers), "is_done": is_done}
     context |= {"digest": _digest(order), "is_outdated": "previewed" in form and not is_done}
+    context |= {"missing": preview.missing, "fingerprint": bank_transfers.fingerprint(statement)}
     return page(request, "top_ups_statement.html.j2", 200, **context, **_WORDS)
 
 

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from nodes.core.bank_transfers import State, Statement, StatementEntry, identify, state_of
+from nodes.core.bank_transfers import State, Statement, StatementEntry, find_reversed, identify, state_of
 from nodes.core.top_up import reference_of
 
 IBAN = "DE89370400440532013000"
@@ -24,7 +24,10 @@ def import_all(*statements):
     """Return a letter for each entry of the last one: New, Known, Duplicate (possibly), Reversed, or a dash."""
     recorded = {}
     for entries in statements:
-        transfers, letters = identify(Statement(IBAN, "UNI", "EUR", entries), recorded.values()), ""
+        statement = Statement(IBAN, "UNI", "EUR", entries)
+        transfers, letters = identify(statement, recorded.values()), ""
+        taken_back = find_reversed(statement, transfers, recorded.values())
+        transfers = [it and replace(it, is_reversed=it.is_reversed or it.id in taken_back) for it in transfers]
         for transfer in transfers:
             if transfer is None or transfer.id in recorded:
                 letters += "K" if transfer else "-"
@@ -60,6 +63,11 @@ CASES = {
     "a batch that showed one member's text": ([[entry(ANNA, 50, "1")], [A1, B1]], "DD"),
     "a batch that is no longer broken down": ([[A, B], [BATCH]], "D"),
     "other members later on the same day": ([[A], [entry(BEN), C]], "NN"),
+    "a transfer whose reference a forger had replaced": ([[entry(BEN, 20, "1")], [A1]], "D"),
+    "a reversal that has the bank reference of an earlier credit": (
+        [[A1], [reversal(ANNA, bank_reference="1", day=6), entry(ANNA, 20, "2", day=6)]],
+        "NN",
+    ),
     "an equal transfer later on the same day": ([[A, B], [A, C]], "DN"),
     "the whole day after its two halves": ([[A, B], [A, C], [A, B, A, C]], "KKKK"),
     "an overlap that begins during the day": ([[C, A, B], [A, B, entry(CARL, 7)]], "KKN"),

@@ -17,6 +17,7 @@ from nodes.gateway.queries.proposal_steps import list_steps
 from nodes.gateway.queries.proposal_text import describe_request
 from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.bank_statements import BankStatementService
+from nodes.presentation.bank_transfers import fingerprint
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import Unavailable
 from tests.support.gateway.bank_statements import IBAN, give_iban, transfer
@@ -182,6 +183,34 @@ async def test_a_reversal_holds_its_credit_and_stays_listed_until_it_is_dismisse
     assert await refusal(office.resolve(reversal, "alice@HDFC")) == "FAILED_PRECONDITION"
     await office.resolve(reversal)
     assert (office.bank.gains(), await office.unmatched()) == ([0, 0], [credit])
+
+
+async def test_a_reversal_holds_an_unmatched_credit_of_an_earlier_statement(office):
+    await office.upload(STRANGER, ALICE)
+    preview = await office.call("PreviewStatement", statement={"iban": IBAN, "entries": [REVERSAL]})
+    assert not preview.missing
+    await office.upload(REVERSAL | {"text": STRANGER["text"], "amount_minor": 7})
+    assert [found.state for found in await office.unmatched()] == [State.REVERSED, State.REVERSAL]
+
+
+async def test_the_real_statement_reveals_whom_a_forged_one_has_credited(office):
+    forged, real = transfer("bob", bank_reference="1"), transfer(bank_reference="1")
+    fingerprints = {fingerprint(pb.BankStatement(iban=IBAN, entries=[each])) for each in (forged, real)}
+    await office.upload(forged)
+    preview = await office.call("PreviewStatement", statement={"iban": IBAN, "entries": [real]})
+    assert ([found.entry.account for found in preview.missing], len(fingerprints)) == (["bob@HDFC"], 2)
+    assert (await office.upload(real), office.bank.gains()) == ([State.POSSIBLE_DUPLICATE], [0, 20])
+
+
+async def test_the_preview_foresees_the_declines_for_a_frozen_account_and_the_ceiling(office):
+    await office.change_alice(TRANSACTION_KIND_FREEZE)
+    office.bank.ceiling_room_minor = 50
+    entries = ALICE, BOB, BOB, transfer("bob")
+    preview = await office.call("PreviewStatement", statement={"iban": IBAN, "entries": entries})
+    reasons = [Reason.PAYEE_CANNOT_RECEIVE, 0, Reason.BALANCE_LIMIT_EXCEEDED, 0]
+    assert [found.reason for found in preview.transfers] == reasons
+    _, details = await describe_request(await office.prepare(*entries), None, office.gateway.engine, "INR")
+    assert "0.50" in dict(details)["Likely to be declined"]
 
 
 async def test_a_transfer_that_became_doubtful_after_its_preview_is_not_credited(office):
