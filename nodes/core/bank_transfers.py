@@ -1,7 +1,7 @@
 """Recognizes the transfers on the statements of a real bank account, so that each is credited at most once.
 
 A bank's own reference may be missing or repeated, and statements overlap. The ID of a transfer is therefore a hash
-of the IBAN, the booking date, the direction, the amount, the bank's reference, the text, and the transfer's number
+of the IBAN, the booking date, the direction, the money, the bank's reference, the text, and the transfer's number
 among the equal ones on its statement. The ID is the idempotency key of the deposit, so it must never change.
 
 Another export may describe a transfer differently, which gives it another ID. A transfer with an unknown ID is
@@ -23,6 +23,7 @@ import unicodedata
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from enum import IntEnum
+from functools import lru_cache
 from hashlib import sha256
 from itertools import accumulate, count
 
@@ -93,8 +94,11 @@ class BankTransfer(Record, frozen=True):
     """The member's reference in the text, or an empty string if the text has none or several."""
     account: str = ""
     """The one account that has ``reference``, if there is one. Staff may credit another."""
+    is_foreign: bool = False
+    """True if ``currency`` is not the cluster's."""
     is_possible_duplicate: bool = False
     is_reversed: bool = False
+    """True for a credit and for the reversal that takes it back, once the two have been paired."""
     is_dismissed: bool = False
     is_open: bool = True
     """False once the transfer is known to be credited or dismissed. It only keeps the unmatched list fast."""
@@ -117,6 +121,7 @@ def state_of(transfer: BankTransfer, outcome: Decision | None) -> State:
     states = (
         (outcome and outcome.is_committed, State.CREDITED),
         (transfer.is_dismissed, State.DISMISSED),
+        (transfer.is_foreign, State.FOREIGN_CURRENCY),
         (transfer.is_reversal, State.REVERSAL),
         (transfer.is_reversed, State.REVERSED),
         (outcome and not is_worth_repeating(outcome), State.DECLINED),
@@ -131,12 +136,10 @@ def is_worth_repeating(deposit: Decision) -> bool:
     return not deposit.is_committed and deposit.reason in _PASSING_REASONS
 
 
-def state_if_ignored(entry: StatementEntry, currency: str) -> State | None:
+def state_if_ignored(entry: StatementEntry) -> State | None:
     """Return the state of an entry that is never recorded, or None if the entry is a `BankTransfer`."""
     if not entry.is_booked:
         return State.PENDING
-    if entry.currency != currency:
-        return State.FOREIGN_CURRENCY
     return None if entry.is_credit or entry.is_reversal else State.DEBIT
 
 
@@ -173,11 +176,16 @@ def _hash(*values: object) -> str:
 
 
 def _bank_key(transfer: BankTransfer) -> str:
-    return "" if (folded := _fold(transfer.bank_reference)) in _NO_BANK_REFERENCE else folded
+    return _fold_bank_reference(transfer.bank_reference)
 
 
-def _group_of(transfer: BankTransfer) -> tuple[str, bool, bool]:
-    return transfer.booking_date, transfer.is_credit, transfer.is_reversal
+@lru_cache(maxsize=16384)  # Every pair of a day's transfers may be compared.
+def _fold_bank_reference(text: str) -> str:
+    return "" if (folded := _fold(text)) in _NO_BANK_REFERENCE else folded
+
+
+def _group_of(transfer: BankTransfer) -> tuple[str, bool, bool, str]:
+    return transfer.booking_date, transfer.is_credit, transfer.is_reversal, transfer.currency
 
 
 def _derive_id(transfer: BankTransfer, number: int) -> str:
@@ -188,7 +196,7 @@ def _derive_id(transfer: BankTransfer, number: int) -> str:
 def _number_entries(statement: Statement) -> Iterator[tuple[int, BankTransfer]]:
     equals = Counter[str]()
     for position, entry in enumerate(statement.entries):
-        if state_if_ignored(entry, statement.currency):
+        if state_if_ignored(entry):
             continue
         references = find_references(entry.text)
         transfer = BankTransfer(
@@ -203,6 +211,7 @@ def _number_entries(statement: Statement) -> Iterator[tuple[int, BankTransfer]]:
             entry.bank_reference,
             text_digest=_hash(_fold(entry.text)),
             reference=references.pop() if len(references) == 1 else "",
+            is_foreign=entry.currency != statement.currency,
             text=entry.text,
             counterparty=entry.counterparty,
         )
@@ -315,25 +324,23 @@ def _renumber(
 def find_reversed(
     statement: Statement, transfers: Sequence[BankTransfer | None], recorded: Collection[BankTransfer]
 ) -> set[str]:
-    """Return the IDs of the credits that the statement's new reversals seem to take back.
+    """Pair the reversals with the credits that they seem to take back, and return the IDs of the new pairs.
 
-    ``transfers`` is the result of `identify`. A credit may be on the statement or among the ``recorded`` ones, and
-    may already have been credited. An equal bank reference decides, and otherwise the last unresolved credit is
-    chosen, so that no more money is credited than the real account has kept.
+    ``transfers`` is the result of `identify`. Either half of a pair may be among the ``recorded`` transfers
+    instead, and the credit may already have been deposited. An equal bank reference decides, and otherwise the
+    last unresolved credit is chosen, so that no more money is credited than the real account has kept.
     """
     stated = [
         replace(transfer, text=entry.text, counterparty=entry.counterparty)
         for transfer, entry in zip(transfers, statement.entries, strict=True)
         if transfer
     ]
-    recorded_ids, found = {transfer.id for transfer in recorded}, set[str]()
-    by_amount = defaultdict[int, list[BankTransfer]](list)
-    for credit in {transfer.id: transfer for transfer in (*recorded, *stated)}.values():
-        if not (credit.is_reversal or credit.is_reversed):
-            by_amount[credit.amount_minor].append(credit)
-    for reversal in stated:
-        if not reversal.is_reversal or reversal.is_credit or reversal.id in recorded_ids:
-            continue
+    reversals, by_amount, found = list[BankTransfer](), defaultdict[int, list[BankTransfer]](list), set[str]()
+    for transfer in {transfer.id: transfer for transfer in (*recorded, *stated)}.values():
+        if not (transfer.is_reversed or transfer.is_foreign or (transfer.is_reversal and transfer.is_credit)):
+            folded = replace(transfer, counterparty=_fold(transfer.counterparty))
+            (reversals if transfer.is_reversal else by_amount[transfer.amount_minor]).append(folded)
+    for reversal in reversals:
         ranked = [
             (_share_bank_reference(credit, reversal), credit.is_open, credit.booking_date, position, credit.id)
             for position, credit in enumerate(by_amount[reversal.amount_minor])
@@ -342,7 +349,7 @@ def find_reversed(
             and _have_same_payer(credit, reversal)
         ]
         if ranked:
-            found.add(max(ranked)[-1])
+            found |= {reversal.id, max(ranked)[-1]}
     return found
 
 
@@ -350,5 +357,5 @@ def _have_same_payer(one: BankTransfer, other: BankTransfer) -> bool:
     if one.reference and other.reference:
         return one.reference == other.reference
     if one.counterparty and other.counterparty:
-        return _fold(one.counterparty) == _fold(other.counterparty)
+        return one.counterparty == other.counterparty
     return _share_bank_reference(one, other) or (bool(one.text) and one.text_digest == other.text_digest)

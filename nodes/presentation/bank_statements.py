@@ -53,8 +53,10 @@ def read_bank_statement(data: bytes) -> BankStatement:
             _read_closing_balance(element, statement)
             for position, entry in enumerate(element.iterfind("Ntry"), 1):
                 place = f"entry {position} of statement {number}"
+                # Equal transfers on two pages of a statement differ only in these references.
+                references = entry.xpath("NtryRef/text() | NtryDtls/TxDtls/Refs//text()")
                 for transfer in _read_transfers(entry):
-                    counts[key := transfer.SerializeToString()] += 1
+                    counts[key := transfer.SerializeToString() + "".join(str(references).split()).encode()] += 1
                     if counts[key] > earlier[key]:
                         earlier[key] += 1
                         statement.entries.append(transfer)

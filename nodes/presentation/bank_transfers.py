@@ -38,8 +38,8 @@ class Transfers(NamedTuple):
     credited: list[BankTransfer]
     unmatched: list[BankTransfer]
     """The credits that staff must assign or dismiss, including those that the bank is going to decline."""
-    reversals: list[BankTransfer]
-    """The reversals that staff must dismiss."""
+    to_dismiss: list[BankTransfer]
+    """The reversals and the credits in foreign currencies, which staff can only dismiss."""
     ignored: list[BankTransfer]
     """The entries that are never credited, and need nobody's attention."""
 
@@ -48,7 +48,7 @@ class Transfers(NamedTuple):
         """Whether an import would credit or record anything."""
         return bool(self.due) or not all(
             transfer.is_recorded and State(transfer.state) is not State.MATCHED
-            for transfer in (*self.unmatched, *self.reversals)
+            for transfer in (*self.unmatched, *self.to_dismiss)
         )
 
 
@@ -59,7 +59,8 @@ def group_transfers(transfers: Iterable[BankTransfer]) -> Transfers:
         State.MATCHED: groups.due,
         State.CREDITED: groups.credited,
         State.DISMISSED: groups.ignored,
-        State.REVERSAL: groups.reversals,
+        State.REVERSAL: groups.to_dismiss,
+        State.FOREIGN_CURRENCY: groups.to_dismiss,
     }
     for transfer in transfers:
         group = by_state.get(State(transfer.state), groups.unmatched if transfer.id else groups.ignored)

@@ -75,7 +75,7 @@ def deposit_statement(
             after = _import(gateway, request, len(before.due))
     earlier = {transfer.id for transfer in before.credited}
     credited = [transfer for transfer in after.credited if transfer.id not in earlier]
-    lines = [_describe(transfer) for transfer in (*after.due, *after.ignored, *after.reversals, *after.unmatched)]
+    lines = [_describe(transfer) for transfer in (*after.due, *after.ignored, *after.to_dismiss, *after.unmatched)]
     lines.append(f"unmatched: {_total(after.unmatched, config.currency)}")
     lines.append(f"credited: {_total(credited, config.currency)}" if credited else "no money was moved")
     groups = {
@@ -85,7 +85,7 @@ def deposit_statement(
         "missing": preview.missing,
     }
     print_result(output, "\n".join(lines), **{name: list(map(_to_json, rows)) for name, rows in groups.items()})
-    sys.exit(DECLINED if (after.unmatched or after.reversals or preview.missing) and not dry_run else OK)
+    sys.exit(DECLINED if (after.unmatched or after.to_dismiss or preview.missing) and not dry_run else OK)
 
 
 def _import(gateway: "AdminClient", request: "ImportStatementRequest", count: int) -> "Transfers":

@@ -127,6 +127,15 @@ def test_a_stall_is_paid_once_and_stays_in_the_spreadsheet_which_lists_nothing_u
     assert offers(cluster, close_window(cluster))[first] == 3000
 
 
+def test_a_withdrawal_that_uses_the_row_id_of_a_payout_for_another_reason_is_not_in_the_spreadsheet(cluster):
+    stall, window = add_stall(cluster, "10"), close_window(cluster)
+    row_id = f"payout/{window.rpartition('/')[2]}/{stall}"
+    (path := cluster.folder / "cash.csv").write_text(f"id,account,amount\n{row_id},{stall},4\n")
+    cluster.run("account", "withdraw-file", str(path), "--id", "cash", "--reason", "Paid in cash", "--yes")
+    assert (paid(cluster, window), stall in offers(cluster, window)) == ({}, False)
+    assert offers(cluster, close_window(cluster))[stall] == 600
+
+
 def test_takings_are_paid_once_in_whichever_order_the_windows_are_paid_out(cluster):
     in_order, reverse, by_hand = (add_stall(cluster, "10") for _ in range(3))
     windows = []

@@ -35,7 +35,7 @@ class ChangeAccountRequest(google.protobuf.message.Message):
     payment_id: builtins.str
     """The idempotency key of the change: a UUID in lower case with hyphens. Required. Generate and store it before
     the first attempt, and send the same value with every retry. A retry must also repeat every other field except
-    `actor`.
+    `actor`. In a call with a session token, it must not be a version 8 UUID, which is reserved for batches.
     """
     kind: interbank.v1.payment_pb2.TransactionKind.ValueType
     """The change to make. It must be `TRANSACTION_KIND_DEPOSIT`, `TRANSACTION_KIND_WITHDRAWAL`,

@@ -1029,8 +1029,7 @@ class ChangeUserRequest(google.protobuf.message.Message):
     operator_password: builtins.str
     """The password of the operator who makes this change at the web console. Leave it empty if that operator logs in
     through an OpenID Connect provider or with a passkey, or if the call uses the operator's certificate. It is
-    also not needed if the request only disables the user, revokes their sessions or removes their merchant
-    registration.
+    also not needed if the request only disables the user or revokes their sessions.
     """
     keep_mandates: builtins.bool
     """If true, the mandates that the user has granted stay active when `password_hash` sets a new password, or when

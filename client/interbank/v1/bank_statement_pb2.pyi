@@ -46,7 +46,9 @@ class _BankTransferStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapp
     BANK_TRANSFER_STATE_PENDING: _BankTransferState.ValueType  # 9
     """The entry is not booked yet. A later statement may contain it again."""
     BANK_TRANSFER_STATE_FOREIGN_CURRENCY: _BankTransferState.ValueType  # 10
-    """The entry is not in the cluster's currency, and is never credited."""
+    """The entry is not in the cluster's currency, and is never credited. It stays in the unmatched list until it is
+    dismissed.
+    """
     BANK_TRANSFER_STATE_REVERSED: _BankTransferState.ValueType  # 11
     """A reversal seems to take the transfer back, so only an operator can credit it."""
 
@@ -73,7 +75,9 @@ BANK_TRANSFER_STATE_REVERSAL: BankTransferState.ValueType  # 8
 BANK_TRANSFER_STATE_PENDING: BankTransferState.ValueType  # 9
 """The entry is not booked yet. A later statement may contain it again."""
 BANK_TRANSFER_STATE_FOREIGN_CURRENCY: BankTransferState.ValueType  # 10
-"""The entry is not in the cluster's currency, and is never credited."""
+"""The entry is not in the cluster's currency, and is never credited. It stays in the unmatched list until it is
+dismissed.
+"""
 BANK_TRANSFER_STATE_REVERSED: BankTransferState.ValueType  # 11
 """A reversal seems to take the transfer back, so only an operator can credit it."""
 Global___BankTransferState: typing_extensions.TypeAlias = BankTransferState
@@ -290,7 +294,7 @@ class ImportStatementRequest(google.protobuf.message.Message):
     """
     @property
     def statement(self) -> Global___BankStatement:
-        """The statement, with the entries that `PreviewStatement` returned. Required."""
+        """The statement, in which each matched entry has the account that `PreviewStatement` returned. Required."""
 
     def __init__(
         self,
@@ -383,6 +387,7 @@ class ResolveTransferRequest(google.protobuf.message.Message):
     ACCOUNT_FIELD_NUMBER: builtins.int
     REASON_FIELD_NUMBER: builtins.int
     ACTOR_FIELD_NUMBER: builtins.int
+    DESPITE_REVERSAL_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The ID of the transfer. Required."""
     account: builtins.str
@@ -393,6 +398,10 @@ class ResolveTransferRequest(google.protobuf.message.Message):
     """The user name of the person who resolves the transfer. It is required with the operator's certificate. In a
     call with a session token, it is ignored and the token's user is recorded instead.
     """
+    despite_reversal: builtins.bool
+    """Must be true to credit a transfer whose state is `BANK_TRANSFER_STATE_REVERSED`. An assignment that was
+    proposed before the reversal arrived is therefore refused.
+    """
     def __init__(
         self,
         *,
@@ -400,8 +409,9 @@ class ResolveTransferRequest(google.protobuf.message.Message):
         account: builtins.str = ...,
         reason: builtins.str = ...,
         actor: builtins.str = ...,
+        despite_reversal: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "actor", b"actor", "id", b"id", "reason", b"reason"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "actor", b"actor", "despite_reversal", b"despite_reversal", "id", b"id", "reason", b"reason"]) -> None: ...
 
 Global___ResolveTransferRequest: typing_extensions.TypeAlias = ResolveTransferRequest
 

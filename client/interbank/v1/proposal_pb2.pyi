@@ -172,7 +172,7 @@ class Proposal(google.protobuf.message.Message):
     invited_role: interbank.v1.access_pb2.Role.ValueType
     """The role that `invited_user` has after the request. It determines which console serves the link."""
     can_finish: builtins.bool
-    """True if the proposal is unconfirmed, and `AcceptProposal` can finish it. Such a proposal does not expire. The
+    """True if the proposal is unconfirmed, and `AcceptProposal` can finish it. That is possible for 24 hours. The
     field becomes false on any event that cancels a waiting proposal, and `explanation` then names that event. It
     is never true for `ResolveInDoubt`, or for a request whose `idempotency_key` is empty.
     """

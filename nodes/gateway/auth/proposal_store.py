@@ -212,6 +212,8 @@ class ProposalStore:
         for held in self.held.values():
             if held.is_waiting and held.proposal.expires_at.seconds <= now_s:
                 self.update(held, pb.PROPOSAL_STATE_EXPIRED)
+            elif held.is_open and not held.is_waiting and held.changed_at_s + LIFETIME_S <= now_s:
+                self.cancel(held, "nobody finished it within a day")  # The rest may have been done by hand.
             elif not self._registry.second_approver:
                 self.cancel(held, "the cluster no longer requires a second approver")
         ended = sorted((held for held in self.held.values() if held.has_ended), key=_newest_first)

@@ -40,10 +40,18 @@ from nodes.core.roles import Role
 from nodes.rpc.errors import FailedPrecondition
 from nodes.rpc.interceptors.base import Call, Interceptor, MethodHandler, Proceed, find_method, require_decoded
 
-_PROTECTIVE_FIELDS = frozenset({"name", "actor", "reason", "idempotency_key", "end_sessions", "remove_merchant"})
+_PROTECTIVE_FIELDS = frozenset({"name", "actor", "reason", "idempotency_key", "end_sessions"})
 """A `ChangeUserRequest` that has only these, or also disables the user, gives nobody any access."""
 _FIELDS_WITHOUT_CREDENTIALS = frozenset(
-    {"operator_password", "role", "limits", "remove_per_payment_limit", "remove_per_day_limit", "accounts"}
+    {
+        "operator_password",
+        "role",
+        "limits",
+        "remove_per_payment_limit",
+        "remove_per_day_limit",
+        "accounts",
+        "remove_merchant",
+    }
 )
 """The other fields of a `ChangeUserRequest` that may concern an operator. A new field is refused by default."""
 

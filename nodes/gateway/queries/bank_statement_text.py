@@ -38,7 +38,7 @@ async def describe_import(request: pb.ImportStatementRequest, engine: PaymentEng
     message = request.statement
     for index, (item, entry) in enumerate(zip(items, message.entries, strict=True)):
         # Another import could make such a transfer creditable, after the approver has read that it is not.
-        is_shown = not entry.account or bool(item.stored or item.account)
+        is_shown = not entry.account or (item.state is State.MATCHED and entry.account == item.account)
         check_field(f"statement.entries[{index}].account", is_shown, "must be empty: preview the statement again")
 
     def add_up(group: Sequence[Item]) -> str:
@@ -50,14 +50,14 @@ async def describe_import(request: pb.ImportStatementRequest, engine: PaymentEng
     if message.HasField("closing_balance_minor"):
         closing = format_money(message.closing_balance_minor, message.closing_currency)
         closing += f" on {message.closing_date}" if message.closing_date else ""
-    booked = [item for item in items if item.state not in (State.PENDING, State.FOREIGN_CURRENCY)]
+    booked = [item for item in items if item.entry.is_booked and item.entry.currency == currency]
     credited = {item.transfer.id for item in due if item.transfer}
     listed = [
         item
         for item in items
         if item.transfer
         and item.transfer.id not in credited
-        and not item.transfer.is_reversal
+        and not (item.transfer.is_reversal or item.transfer.is_foreign)
         and item.state not in (State.CREDITED, State.DISMISSED)
     ]
     details = [
@@ -94,6 +94,8 @@ async def describe_resolution(request: pb.ResolveTransferRequest, engine: Paymen
     item, account = await check_resolution(engine, request)
     if item.state in (State.CREDITED, State.DISMISSED):
         raise FailedPrecondition("this transfer has already been resolved in this way")
+    is_honest = not request.despite_reversal or item.state is State.REVERSED
+    check_field("despite_reversal", is_honest, "must be false, because no reversal has taken the transfer back")
     transfer = item.transfer
     assert transfer is not None
     amount = format_money(transfer.amount_minor, transfer.currency)
@@ -124,17 +126,19 @@ def _explain(item: Item) -> str:
 async def list_import_steps(request: pb.ImportStatementRequest, engine: PaymentEngine) -> list[ProposalStep]:
     """Return one step for each entry. Progress is polled, so this does not search the accounts."""
     try:
-        items = (await assess(engine, request.statement)).items
+        _, _, currency, items, *_ = await assess(engine, request.statement)
     except InvalidArgument:  # The bank's IBAN has changed since the proposal was made.
         return []
-    steps = [_step_of(item, entry.account) for item, entry in zip(items, request.statement.entries, strict=True)]
+    steps = [
+        _step_of(item, entry.account, currency)
+        for item, entry in zip(items, request.statement.entries, strict=True)
+    ]
     return await _add_names(engine, steps)
 
 
-def _step_of(item: Item, named: str) -> ProposalStep:
+def _step_of(item: Item, named: str, currency: str) -> ProposalStep:
     step = ProposalStep(action="Deposit", account=item.account, note=_describe_payer(item))
-    if item.state is not State.FOREIGN_CURRENCY:
-        step.amount_minor = _signed_minor(item)
+    step.amount_minor = _signed_minor(item, currency)
     if item.state is State.CREDITED:
         step.state = proposal_pb2.STEP_STATE_DONE
     elif item.state is State.DECLINED:
@@ -159,7 +163,7 @@ async def list_resolution_steps(request: pb.ResolveTransferRequest, engine: Paym
     step = ProposalStep(
         action="Deposit" if account else "Dismiss",
         account=account,
-        amount_minor=_signed_minor(item),
+        amount_minor=0 if item.transfer and item.transfer.is_foreign else _signed_minor(item, item.entry.currency),
         note=_describe_payer(item),
         state=proposal_pb2.STEP_STATE_LEFT,
     )
@@ -168,7 +172,9 @@ async def list_resolution_steps(request: pb.ResolveTransferRequest, engine: Paym
     return await _add_names(engine, [step])
 
 
-def _signed_minor(item: Item) -> int:
+def _signed_minor(item: Item, currency: str) -> int:
+    if item.entry.currency != currency:
+        return 0
     return item.entry.amount_minor if item.entry.is_credit else -item.entry.amount_minor
 
 

@@ -7,6 +7,7 @@ import asyncio
 import re
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Collection, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 from functools import partial
 from typing import NamedTuple
@@ -45,7 +46,9 @@ MISSING_MAX = 1000
 _PAGE = 250
 _HOLDERS_PAGE = 1000
 _REVERSAL_DAYS = 60
-"""How long before a statement the credit that one of its reversals takes back may have been booked."""
+"""The most days between a credit and a reversal that is paired with it."""
+_COMPARER = ThreadPoolExecutor(1)
+"""A comparison can take quadratic time and cannot be cancelled, so only one at a time competes with payments."""
 
 
 class Item(NamedTuple):
@@ -80,8 +83,8 @@ class Assessment(NamedTuple):
     items: list[Item]
     missing: list[BankTransfer]
     """The recorded credits of the statement's period that the statement does not contain."""
-    reversed_earlier: list[BankTransfer]
-    """The new records of the credits that the statement takes back, but does not contain."""
+    paired: list[BankTransfer]
+    """The new records of the credits and reversals outside the statement that have just been paired."""
 
 
 async def assess(engine: PaymentEngine, message: pb.BankStatement) -> Assessment:
@@ -89,29 +92,37 @@ async def assess(engine: PaymentEngine, message: pb.BankStatement) -> Assessment
     settings = await engine.read(lambda state: state.store.registry.newest_banks())
     statement = await asyncio.to_thread(parse_statement, message, settings)
     dates = sorted(entry.booking_date for entry in statement.entries if entry.is_booked)
-    first = since = dates[0] if dates else ""
-    if any(entry.is_booked and entry.is_reversal for entry in statement.entries):
-        since = date.fromordinal(max(1, date.fromisoformat(first).toordinal() - _REVERSAL_DAYS)).isoformat()
-    recorded = await _read_period(engine, statement.iban, since, dates[-1]) if dates else {}
-    # A day on which nothing is recognized takes quadratic time.
-    transfers = await asyncio.to_thread(identify, statement, recorded.values())
-    taken_back = await asyncio.to_thread(find_reversed, statement, transfers, recorded.values())
+    (first, last), recorded = (dates[0], dates[-1]) if dates else ("", ""), {}
+    if dates:  # Usually nothing is recorded after the statement, but much is recorded before it.
+        since = _add_days(first, -_REVERSAL_DAYS) if any(it.is_reversal for it in statement.entries) else first
+        recorded = await _read_period(engine, statement.iban, since, _add_days(last, _REVERSAL_DAYS))
+    compare = partial(asyncio.get_running_loop().run_in_executor, _COMPARER)
+    transfers = await compare(identify, statement, recorded.values())
+    taken_back = await compare(find_reversed, statement, transfers, recorded.values())
     transfers = [replace(it, is_reversed=True) if it and it.id in taken_back else it for it in transfers]
     outcomes, items = await read_outcomes(engine, [*filter(None, transfers)]), []
     for entry, transfer in zip(statement.entries, transfers, strict=True):
         if transfer:
             outcome, stored = outcomes.get(transfer.row_id), recorded.pop(transfer.id, None)
             items.append(Item(entry, transfer, state_of(transfer, outcome), outcome, stored))
-        elif state := state_if_ignored(entry, statement.currency):
+        elif state := state_if_ignored(entry):
             items.append(Item(entry, None, state))
     missing = [
         transfer
         for transfer in recorded.values()
-        if transfer.booking_date >= first
-        and not (transfer.is_reversal or transfer.is_dismissed or transfer.is_possible_duplicate)
+        if first <= transfer.booking_date <= last
+        and not (
+            transfer.is_reversal or transfer.is_foreign or transfer.is_dismissed or transfer.is_possible_duplicate
+        )
     ]
-    reversed_earlier = [replace(recorded[key], is_reversed=True) for key in taken_back & recorded.keys()]
-    return Assessment(statement.iban, statement.bank, statement.currency, items, missing, reversed_earlier)
+    paired = [replace(recorded[key], is_reversed=True) for key in taken_back & recorded.keys()]
+    return Assessment(statement.iban, statement.bank, statement.currency, items, missing, paired)
+
+
+def _add_days(day: str, days: int) -> str:
+    return date.fromordinal(
+        min(max(1, date.fromisoformat(day).toordinal() + days), date.max.toordinal())
+    ).isoformat()
 
 
 async def match(engine: PaymentEngine, message: pb.BankStatement) -> Assessment:
@@ -178,7 +189,7 @@ async def read_items(engine: PaymentEngine, transfers: Sequence[BankTransfer]) -
 
 
 def _is_depositable(transfer: BankTransfer) -> bool:
-    return 0 < transfer.amount_minor <= PAYMENT_MAX
+    return not transfer.is_foreign and 0 < transfer.amount_minor <= PAYMENT_MAX
 
 
 async def _read_period(engine: PaymentEngine, iban: str, first: str, last: str) -> dict[str, BankTransfer]:
@@ -279,6 +290,8 @@ async def check_resolution(engine: PaymentEngine, request: pb.ResolveTransferReq
         check_field("account", exists, f"must be an account at {transfer.bank}, which has received the transfer")
         if transfer.is_reversal or not _is_depositable(transfer):
             raise FailedPrecondition("this entry can never be credited: dismiss it once you have dealt with it")
+        if item.state is State.REVERSED and not request.despite_reversal:
+            raise FailedPrecondition("a reversal has taken this transfer back: open it again under Top-ups")
         account = f"{user}@{bank}"
     if item.state is State.CREDITED and item.account != account:
         raise FailedPrecondition(f"this transfer has already been credited to {item.account}")

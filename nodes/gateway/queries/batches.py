@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Sequence
 from functools import partial
 
+from interbank.sanitize import quote
 from interbank.v1 import proposal_pb2
 from interbank.v1.funding_pb2 import RunBatchRequest
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE
@@ -159,6 +160,7 @@ async def describe_batch(
     if done_minor := sum(progress.row.amount_minor for progress in batch.rows if progress.is_done):
         details.append(("Completed earlier", f"{batch.money(done_minor)}, which is not moved again"))
     scope = "whichever batches contain it" if batch.row_ids else "however often this batch is repeated"
+    details.append(("Batch", quote(request.batch.key)))
     details.append(("Effect", f"Each row moves its money once, {scope}."))
     details.append(("Reason", shorten(reasons := list(dict.fromkeys(row.reason for row in rows)))))
     title = f"Deposit {total} into" if batch.kind is Kind.DEPOSIT else f"Withdraw {total} from"

@@ -175,7 +175,10 @@ async def _describe_names(name: str, state: GatewayState) -> list[_Detail]:
     registry = state.store.registry
     names, users = await registry.load_display_names([name]), await registry.load_users([name])
     details = [(DISPLAY_NAME_LABEL, text) for text in names.values()]
-    return details + [("Merchant name", user.merchant.name) for user in users.values() if user.merchant]
+    merchants = [user.merchant for user in users.values() if user.merchant]
+    return details + [
+        ("Cashier" if merchant.is_cashier else "Merchant name", merchant.name) for merchant in merchants
+    ]
 
 
 async def find_duplicates(change: Transaction, state: GatewayState) -> set[str]:

@@ -80,7 +80,7 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             self._audit.record(
                 current_caller(), "import_statement", iban=found.iban, actor=request.actor, **counts
             )
-            items = await self._record(found.items, found.reversed_earlier)
+            items = await self._record(found.items, found.paired)
             try:
                 await self._deposit(
                     [(item.transfer, item.account) for item in due if item.transfer], request.actor
@@ -177,4 +177,6 @@ def _record_of(item: Item) -> BankTransfer | None:
         return item.transfer.close()
     if item.state is State.MATCHED:  # The commit log would keep them long after the deposit.
         return replace(item.transfer, text="", counterparty="")
+    if item.stored and (item.stored.text or item.stored.counterparty):  # They are an approver's evidence.
+        return replace(item.transfer, text=item.stored.text, counterparty=item.stored.counterparty)
     return replace(item.transfer, text=shorten(item.entry.text), counterparty=shorten(item.entry.counterparty))

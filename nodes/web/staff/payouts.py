@@ -45,6 +45,7 @@ class Payout:
 
     result: pb.FundingResult
     """The preview of withdrawing the whole balance, or the payout if it has committed."""
+    reason: str
     name: str
     closing_minor: int
     withdrawals: list[Payment]
@@ -57,8 +58,9 @@ class Payout:
 
     @property
     def is_paid(self) -> bool:
-        """Whether the payout has committed. A row ID that was used for something else has an error instead."""
-        return self.result.outcome == OUTCOME_COMMITTED and not self.result.error
+        """Whether the payout has committed. A list can use its row ID, but an approver sees the reason."""
+        payout = self.result.transaction_id, self.reason
+        return not self.result.error and any((it.transaction_id, it.memo) == payout for it in self.withdrawals)
 
     @property
     def withdrawn_minor(self) -> int:
@@ -73,7 +75,8 @@ class Payout:
     @property
     def payable_minor(self) -> int:
         """The part of `owed_minor` that can be withdrawn now."""
-        return 0 if self.result.error else min(self.owed_minor, self.result.row.amount_minor)
+        is_blocked = self.result.error or self.result.outcome == OUTCOME_COMMITTED
+        return 0 if is_blocked else min(self.owed_minor, self.result.row.amount_minor)
 
 
 def _to_batch(number: int, amounts_minor: Mapping[str, int]) -> pb.FundingBatch:
@@ -130,7 +133,7 @@ async def _read_payouts(console: StaffConsole, session: Session, window: settlem
     for result in preview.results:
         stall = owed.get(result.row.account)
         name, closing_minor = (stall.merchant_name, int(stall.closing_minor)) if stall else (result.name, 0)
-        payouts.append(Payout(result, name, closing_minor, withdrawals.get(result.row.account, [])))
+        payouts.append(Payout(result, reason, name, closing_minor, withdrawals.get(result.row.account, [])))
     return [payout for payout in payouts if payout.is_paid or payout.account in owed]
 
 

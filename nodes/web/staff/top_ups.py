@@ -169,18 +169,21 @@ async def show_transfer(
 
 
 @router.post("/{transfer_id}", dependencies=[requires_role_for("BankStatementService/ResolveTransfer")])
-async def resolve_transfer(
+async def resolve_transfer(  # noqa: PLR0913, PLR0917 - the fields of the form
     request: Request,
     console: CurrentConsole,
     session: CurrentSession,
     transfer_id: _Id,
     account: Annotated[str, Form()] = "",
     reason: Annotated[str, Form()] = "",
+    despite_reversal: Annotated[bool, Form()] = False,
 ) -> Response:
     """Credit a transfer to ``account``, or dismiss it if no account is given. It is safe to repeat."""
 
     async def resolve() -> Response:
-        order = pb.ResolveTransferRequest(id=transfer_id, account=account, reason=reason)
+        order = pb.ResolveTransferRequest(
+            id=transfer_id, account=account, reason=reason, despite_reversal=despite_reversal
+        )
         await session.call(
             console, lambda gateway: gateway.bank_statements.ResolveTransfer, order, deadlines.slow_call_s
         )

@@ -32,7 +32,13 @@ def import_all(*statements):
             if transfer is None or transfer.id in recorded:
                 letters += "K" if transfer else "-"
             else:
-                letters += "D" if transfer.is_possible_duplicate else "R" if transfer.is_reversed else "N"
+                letters += (
+                    "D"
+                    if transfer.is_possible_duplicate
+                    else "R"
+                    if state_of(transfer, None) is State.REVERSED
+                    else "N"
+                )
         ids = [transfer.id for transfer in transfers if transfer]
         assert len(set(ids)) == len(ids)
         recorded |= {transfer.id: transfer for transfer in transfers if transfer}
@@ -74,10 +80,12 @@ CASES = {
     "an overlap that a bank reference confirms": ([[B, A1], [A1, C]], "KN"),
     "a pending entry that is booked later": ([[replace(A, is_booked=False)], [A]], "N"),
     "entries that never count": (
-        [[replace(A, is_booked=False), replace(A, is_credit=False), replace(A, currency="USD")]],
-        "---",
+        [[replace(A, is_booked=False), replace(A, is_credit=False)]],
+        "--",
     ),
     "a credit and its reversal": ([[A, entry(BEN), reversal(ANNA, day=6)]], "RNN"),
+    "a credit that is imported after its reversal": ([[reversal(ANNA, day=6)], [A]], "R"),
+    "the same amount in another currency": ([[A], [replace(A, currency="USD")]], "N"),
     "a reversal that names only the payer": (
         [[entry(ANNA, counterparty="Anna"), entry(BEN, counterparty="Ben"), reversal("", counterparty="ANNA")]],
         "RNN",
@@ -95,7 +103,7 @@ def test_a_transfer_is_new_only_if_no_earlier_statement_may_have_contained_it(st
 
 def test_the_id_of_a_transfer_never_changes():
     [transfer] = identify(Statement(IBAN, "UNI", "EUR", [entry("Straße 1", 20, "Ab 1")]), [])
-    assert transfer.row_id == "transfer 506d40740b55dde531278d839826c67b"
+    assert transfer.row_id == "transfer dc3d1f227e9559ce2a3fc41f4fc950f4"
 
 
 def test_a_text_with_the_references_of_two_members_names_neither():

@@ -116,6 +116,11 @@ def test_the_statements_of_one_account_are_joined_without_their_overlap():
     assert (ours.iban, ours.closing_balance_minor, ours.closing_date) == (IBAN, -700, "2026-03-03")
 
 
+def test_equal_transfers_on_two_pages_both_count_if_any_reference_tells_them_apart():
+    pages = [statement(entry(detail(ANNA, tag("Refs/EndToEndId", name)))) for name in "AB"]
+    assert len(read_bank_statement(document(*pages)).entries) == 2
+
+
 def test_an_account_without_an_iban_or_a_closing_balance_is_read():
     plain = read_bank_statement(document(statement(account=tag("Othr/Id", "12345"))))
     assert (plain.iban, plain.HasField("closing_balance_minor")) == ("12345", False)
@@ -143,7 +148,7 @@ REFUSED = {
     "notification": (file_of(entry(), name="camt.054.001.08"), "a camt.054"),
     "payment file": (file_of(entry(), name="pain.001.001.09"), "a pain.001"),
     "no statement": (document(), "no statement"),
-    "no account": (document(statement(account="")), "statement 1, the account"),
+    "no account": (document(statement(account="")), "its account"),
     "external entity": (EXTERNAL, "DOCTYPE"),
     "external entity in UTF-16": (EXTERNAL.decode().encode("utf-16"), "DOCTYPE"),
     "external DTD": (file_of(prolog='<!DOCTYPE Document SYSTEM "http://localhost:1/a.dtd">'), "DOCTYPE"),

@@ -12,6 +12,7 @@ CREATE TABLE bank_transfer (
     text_digest text NOT NULL,
     reference text NOT NULL,
     account text NOT NULL,
+    is_foreign boolean NOT NULL,
     is_possible_duplicate boolean NOT NULL,
     is_reversed boolean NOT NULL,
     is_dismissed boolean NOT NULL,

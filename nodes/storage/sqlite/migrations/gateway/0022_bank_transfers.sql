@@ -12,6 +12,7 @@ CREATE TABLE bank_transfer (
     text_digest TEXT NOT NULL,
     reference TEXT NOT NULL,
     account TEXT NOT NULL,
+    is_foreign INTEGER NOT NULL,
     is_possible_duplicate INTEGER NOT NULL,
     is_reversed INTEGER NOT NULL,
     is_dismissed INTEGER NOT NULL,

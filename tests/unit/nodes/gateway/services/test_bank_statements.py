@@ -7,17 +7,19 @@ import pytest
 from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1 import proposal_pb2
 from interbank.v1.account_pb2 import ChangeAccountRequest
-from interbank.v1.payment_pb2 import TRANSACTION_KIND_FREEZE, TRANSACTION_KIND_UNFREEZE
+from interbank.v1.payment_pb2 import TRANSACTION_KIND_DEPOSIT, TRANSACTION_KIND_FREEZE, TRANSACTION_KIND_UNFREEZE
 from nodes.common.tasks import cancel_all
 from nodes.core.bank_transfers import State
 from nodes.core.models import Reason, VoteKind
 from nodes.core.top_up import reference_of
+from nodes.core.validation import format_payment_id
 from nodes.gateway.actions.funding import Funder
+from nodes.gateway.queries.funding import Series
 from nodes.gateway.queries.proposal_steps import list_steps
 from nodes.gateway.queries.proposal_text import describe_request
 from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.bank_statements import BankStatementService
-from nodes.presentation.bank_transfers import fingerprint
+from nodes.presentation.bank_transfers import fingerprint, request_import
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import Unavailable
 from tests.support.gateway.bank_statements import IBAN, give_iban, transfer
@@ -49,8 +51,9 @@ class Office:
         """Return the request that imports the entries as the preview shows them."""
         statement = {"iban": IBAN, "entries": entries, **fields}
         preview = await self.call("PreviewStatement", statement=statement)
-        statement["entries"] = [found.entry for found in preview.transfers]
-        return pb.ImportStatementRequest(statement=statement, actor="dave")
+        request = request_import(pb.BankStatement(**statement), preview.transfers)
+        request.actor = "dave"
+        return request
 
     async def upload(self, *entries):
         response = await self.call("ImportStatement", await self.prepare(*entries))
@@ -99,7 +102,9 @@ async def test_overlapping_statements_credit_each_transfer_once_even_at_the_same
 async def test_only_booked_credits_in_the_currency_are_credited(office):
     ignored = transfer(is_credit=False), transfer(is_booked=False), transfer(currency="EUR")
     assert await office.upload(*ignored) == [State.DEBIT, State.PENDING, State.FOREIGN_CURRENCY]
-    assert (office.bank.gains(), await office.rows()) == ([0, 0], [])
+    [foreign] = await office.unmatched()
+    assert await refusal(office.resolve(foreign, "alice@HDFC")) == "FAILED_PRECONDITION"
+    assert ((await office.resolve(foreign)).state, office.bank.gains()) == (State.DISMISSED, [0, 0])
 
 
 @pytest.mark.parametrize(
@@ -191,6 +196,34 @@ async def test_a_reversal_holds_an_unmatched_credit_of_an_earlier_statement(offi
     assert not preview.missing
     await office.upload(REVERSAL | {"text": STRANGER["text"], "amount_minor": 7})
     assert [found.state for found in await office.unmatched()] == [State.REVERSED, State.REVERSAL]
+
+
+async def test_an_assignment_that_ignores_a_later_reversal_is_refused(office):
+    await office.upload(STRANGER)
+    [found] = await office.unmatched()
+    request = pb.ResolveTransferRequest(
+        id=found.id, account="bob@HDFC", reason="why", actor="dave", despite_reversal=True
+    )
+    assert (
+        await refusal(describe_request(request, None, office.gateway.engine, "INR"))
+        == "INVALID_ARGUMENT despite_reversal"
+    )
+    await office.upload(REVERSAL | {"text": STRANGER["text"], "amount_minor": 7})
+    assert await refusal(office.resolve(found, "bob@HDFC")) == "FAILED_PRECONDITION"
+    assert (await office.call("ResolveTransfer", request)).transfer.state == State.CREDITED
+
+
+async def test_a_later_statement_cannot_rename_the_payer_of_an_unmatched_transfer(office):
+    await office.upload(STRANGER)
+    await office.upload(STRANGER | {"counterparty": "Bob"})
+    assert [found.entry.counterparty for found in await office.unmatched()] == ["Erika Muster"]
+
+
+async def test_an_operator_cannot_propose_an_ordinary_deposit_under_the_id_of_a_transfer(desk):
+    deposit = {"kind": TRANSACTION_KIND_DEPOSIT, "account": "bob@HDFC", "amount_minor": 1, "currency": "INR"}
+    payment_id = format_payment_id(Series.of_row_id("transfer 1").first_id)
+    call = desk.call(desk.dave, "ChangeAccount", payment_id=payment_id, memo="why", **deposit)
+    assert await refusal(call) == "INVALID_ARGUMENT payment_id"
 
 
 async def test_the_real_statement_reveals_whom_a_forged_one_has_credited(office):

@@ -101,7 +101,7 @@ async def test_an_interrupted_proposal_stays_until_another_operator_finishes_it(
     proposal = await desk.propose("ChangeAccount", **DEPOSIT)
     await interrupt(desk, proposal)
     assert await desk.states() == [pb.PROPOSAL_STATE_UNCONFIRMED]
-    desk.clock.now_s += 3 * LIFETIME_S
+    desk.clock.now_s += LIFETIME_S - 1
     desk.proposals.describe(status := GetStatusResponse())
     assert (status.gateway.waiting_proposals, bool(status.gateway.newest_proposal_us)) == (1, True)
     assert (await desk.propose("ChangeAccount", **DEPOSIT)).id == proposal.id
@@ -228,3 +228,11 @@ async def test_finishing_needs_the_passkey(desk):
     with pytest.raises(PasskeyRequired):
         await desk.accept(proposal)
     assert (await get(desk, proposal)).can_finish
+
+
+async def test_an_interrupted_proposal_cannot_be_finished_after_a_day(desk):
+    proposal = await desk.propose("ChangeAccount", **DEPOSIT)
+    await interrupt(desk, proposal)
+    assert (await get(desk, proposal)).can_finish
+    desk.clock.now_s += LIFETIME_S
+    assert not (await get(desk, proposal)).can_finish

@@ -176,9 +176,7 @@ async def test_an_operators_new_session_changes_no_access_without_the_operators_
 
 async def test_protective_changes_need_no_fresh_authentication(switch):
     dave = await switch.log_in("dave", CONSOLE)
-    await switch.call(
-        dave, "ChangeUser", name="bob", is_disabled=True, end_sessions=True, remove_merchant=True, **WHY
-    )
+    await switch.call(dave, "ChangeUser", name="bob", is_disabled=True, end_sessions=True, **WHY)
     await switch.call(dave, "SecureUser", name="alice", **WHY)
 
 

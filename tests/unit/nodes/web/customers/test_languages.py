@@ -127,6 +127,11 @@ async def test_later_events_of_a_stream_keep_its_language(browser):
         ("at|time('%-d %B %Y')", "2 March 2026", "2. März 2026"),
         ("at|time('%H:%M %Z')", "00:04 CET", "00:04 CET"),
         ("'month'|describe_period", "calendar month", "Kalendermonat"),
+        (
+            "namespace(kind='deposit', memo='Bank transfer of 2026-03-02')|memo",
+            "Bank transfer of 2026-03-02",
+            "Überweisung vom 02.03.2026",
+        ),
         ("'open'|term", "open", "offen"),
         ("'open'|kind_term", "open", "Kontoeröffnung"),
         ("_('Log in as %(user)s', user='<b>')", "Log in as &lt;b&gt;", "Als &lt;b&gt; anmelden"),
