@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from datetime import date
 from decimal import Decimal
+from hashlib import sha256
 
 from lxml import etree
 
@@ -53,16 +54,23 @@ def read_bank_statement(data: bytes) -> BankStatement:
             _read_closing_balance(element, statement)
             for position, entry in enumerate(element.iterfind("Ntry"), 1):
                 place = f"entry {position} of statement {number}"
-                # Equal transfers on two pages of a statement differ only in these references.
-                references = entry.xpath("NtryRef/text() | NtryDtls/TxDtls/Refs//text()")
+                references = _digest_references(entry)
                 for transfer in _read_transfers(entry):
-                    counts[key := transfer.SerializeToString() + "".join(str(references).split()).encode()] += 1
+                    counts[key := transfer.SerializeToString() + references] += 1
                     if counts[key] > earlier[key]:
                         earlier[key] += 1
                         statement.entries.append(transfer)
         except ValueError as error:
             raise ValueError(f"in {place}, {error}; {_ADVICE}") from None
     return statement
+
+
+def _digest_references(entry: _Element) -> bytes:
+    """Hash the further references of an entry, which alone tell equal transfers on two pages apart."""
+    # Some banks number the entries of each statement afresh, so NtryRef is the last resort.
+    texts = [_text(entry, "AcctSvcrRef", "NtryRef")]
+    texts += [_clean(found.text or "") for found in entry.iterfind("NtryDtls/TxDtls/Refs/*")]
+    return sha256("\n".join(texts).encode()).digest()
 
 
 def _parse(data: bytes) -> _Element:

@@ -34,6 +34,8 @@ def campus(tmp_path_factory):
         return done.stdout
 
     run(*INIT, f"--iban={camt.IBAN}", "--account-holder=Student Union")
+    with (folder / "cluster.yaml").open("a") as config:
+        config.write("liveness: {hung_after: 5m}\n")  # One test pauses the bank.
     try:
         run("up")
         rows = [f"{name},UNI,Anna Schmidt,{name}@campus.example" for name in MEMBERS]

@@ -1,6 +1,11 @@
 """A camt.053 file yields exactly the transfers that the bank booked, or an error."""
 
+import os
+from decimal import Decimal
+from pathlib import Path
+
 import pytest
+from lxml import etree
 
 from interbank.v1.bank_statement_pb2 import BankStatementEntry
 from nodes.core.top_up import find_references, reference_of
@@ -121,6 +126,11 @@ def test_equal_transfers_on_two_pages_both_count_if_any_reference_tells_them_apa
     assert len(read_bank_statement(document(*pages)).entries) == 2
 
 
+def test_an_entry_that_two_statements_number_differently_counts_once():
+    blocks = [statement(entry(tag("NtryRef", number), tag("AcctSvcrRef", "B1"), detail(ANNA))) for number in "12"]
+    assert len(read_bank_statement(document(*blocks)).entries) == 1
+
+
 def test_an_account_without_an_iban_or_a_closing_balance_is_read():
     plain = read_bank_statement(document(statement(account=tag("Othr/Id", "12345"))))
     assert (plain.iban, plain.HasField("closing_balance_minor")) == ("12345", False)
@@ -177,3 +187,16 @@ def test_a_malformed_or_hostile_file_is_refused(case):
 def test_a_huge_file_is_refused():
     with pytest.raises(ValueError, match="too large"):
         read_bank_statement(file_of(entry()).ljust(FILE_BYTES_MAX + 1))
+
+
+@pytest.mark.skipif("SAMPLE_DATA" not in os.environ, reason="needs SAMPLE_DATA, a folder with camt053/*.xml")
+def test_the_transfers_of_real_banks_statements_add_up_to_their_entries():
+    files = sorted(Path(os.environ["SAMPLE_DATA"], "camt053").glob("*.xml"))
+    assert files
+    for file in files:
+        booked = sum(
+            Decimal(found.findtext("{*}Amt")) * (1 if found.findtext("{*}CdtDbtInd") == "CRDT" else -1)
+            for found in etree.fromstring(file.read_bytes().lstrip()).iter("{*}Ntry")
+        )
+        transfers = read_bank_statement(file.read_bytes()).entries
+        assert sum(it.amount_minor * (1 if it.is_credit else -1) for it in transfers) == booked * 100, file.name
