@@ -19,6 +19,7 @@ from nodes.rpc.context import PASSKEY_CREDENTIAL_KEY
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from orchestrator.deploy import host as deploy_host
+from tests.support import camt
 from tests.support.authenticator import Authenticator
 from tests.support.running_cluster import call
 from tests.support.timing import wait_until
@@ -176,6 +177,11 @@ def test_an_operator_activates_and_logs_in_with_a_passkey_at_the_staffs_host_onl
         assert staff.post("/login/passkey", headers={PASSKEY_CREDENTIAL_KEY: signed}).is_success
         assert staff.get("/overview").status_code == 200
         assert public.get("/overview", headers={"Cookie": cookie_header(staff)}).status_code != 200
+        # A large statement reaches the gateway, which knows no such IBAN. The members' site admits no upload.
+        form = {"csrf_token": re.search(r'data-csrf-token="(\w+)"', staff.get("/top-ups").text)[1]}
+        files = {"file": camt.file_of(camt.entry()).ljust(5_000_000)}
+        assert camt.IBAN in staff.post("/top-ups/statement", data=form, files=files).text
+        assert public.post("/top-ups/statement", data=form, files=files).status_code == 413
 
 
 def cookie_header(browser):
