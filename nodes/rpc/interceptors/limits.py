@@ -92,8 +92,9 @@ class LimitsInterceptor(Interceptor):
 
     async def intercept(self, call: Call, proceed: Proceed) -> Message | None:
         """Admit a client's call if it is within the limits."""
-        self._check_size(call)
-        call.for_each_request(lambda _: self._check_size(call))
+        if (limit := self._request_bytes_max) and not call.method.startswith(self._bulk_services):
+            _check_size(call, limit)
+            call.for_each_request(lambda _: _check_size(call, limit))
         key = self.acquire(call)
         if call.method in self._queued_methods:
             self.release(key)
@@ -104,11 +105,6 @@ class LimitsInterceptor(Interceptor):
             return await proceed(call)
         finally:
             self.release(key)
-
-    def _check_size(self, call: Call) -> None:
-        size, limit = call.request_bytes, self._request_bytes_max
-        if limit and size > limit and not call.method.startswith(self._bulk_services):
-            raise ResourceExhausted(f"the message is larger than max ({size} vs. {limit} bytes)")
 
     def acquire(self, call: Call) -> str:
         """Count a call towards both limits, and return the key for `release`. Raises `ResourceExhausted`."""
@@ -190,3 +186,8 @@ class ConcurrencyLimit:
             yield
         finally:
             self.release(identity)
+
+
+def _check_size(call: Call, limit: int) -> None:
+    if call.request_bytes > limit:
+        raise ResourceExhausted(f"the message is larger than max ({call.request_bytes} vs. {limit} bytes)")
