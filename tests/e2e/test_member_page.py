@@ -32,6 +32,7 @@ def check_page(page, name):
     assert_accessible(page)
 
 
+@pytest.mark.ci
 def test_an_auditor_finds_a_member_among_her_namesakes_and_sees_her_money_with_a_bank_down(cluster, open_page):
     cluster.run("user", "set", "alice", "--display-name", "Anna Schmidt", "--contact", CONTACT)
     cluster.run("user", "add", "m2", "--invite", "--display-name", "Anna Schmidt", "--contact", "anna@example.org")

@@ -107,6 +107,7 @@ def second_operator(cluster):
         apply_declarations(cluster.config.model_copy(update={"second_approver": False}), "dave")
 
 
+@pytest.mark.ci
 def test_a_stall_is_paid_once_and_stays_in_the_spreadsheet_which_lists_nothing_unpaid(cluster):
     first, second = add_stall(cluster, "10", "=Café"), add_stall(cluster, "20")
     cashier, window = add_stall(cluster, "5", is_cashier=True), close_window(cluster)

@@ -36,6 +36,7 @@ def check_step(page, name):
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
+@pytest.mark.ci
 def test_a_member_sees_the_iban_of_her_own_bank_with_her_reference_and_a_code(cluster, open_page, tmp_path):
     page = open_page(cluster, "alice", "/account/top-up", viewport={"width": 390, "height": 700}, locale="de-DE")
     expect(page.locator(".top-up .notice")).to_be_visible()

@@ -155,7 +155,7 @@ USERS = [
     else DeclaredUser(name, role, PASSWORD_HASH)
     for name, role in _ROLES.items()
 ] + [DeclaredUser("zoe", Role.CUSTOMER, PASSWORD_HASH)]  # She has no account, so she can leave again and again.
-ADMITTED = {"HDFC": Bank("HDFC", bic="HDFCINBB", iban=IBAN), "ICICI": Bank("ICICI")}
+ADMITTED = {"HDFC": Bank("HDFC", bic="HDFCINBB", iban=IBAN, account_holder="Union"), "ICICI": Bank("ICICI")}
 _COMMON_SERVICES = [
     "interbank.v1.AuditService",
     "interbank.v1.NodeService",

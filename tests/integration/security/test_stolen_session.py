@@ -77,6 +77,7 @@ OPERATOR_CHANGES = {
     "AdminService/AddUser": [
         {"name": "mallory", "role": role, "invite": True, **_WHY} for role in (Role.CUSTOMER, Role.OPERATOR)
     ],
+    "AdminService/OffboardUser": [{"name": "bob", "reason": "why", "idempotency_key": "leave"}],
     "AdminService/ChangeUser": [
         {"name": "bob", **_WHY, **change}
         for change in (
@@ -85,6 +86,7 @@ OPERATOR_CHANGES = {
             {"name": "eve", "role": Role.OPERATOR},
             {"name": "eve", "accounts": [{"bank": "HDFC", "opening_minor": 5}]},
             {"is_disabled": False},
+            {"remove_merchant": True},
             {"remove_per_payment_limit": True},
             {"limits": {"per_day_minor": 10**9}},
             {"merchant": {"name": "Other", "origins": ["https://evil.example"]}},

@@ -435,10 +435,14 @@ def with_field(fields, path, value):
     return fields | {name: with_field(fields.get(name, {}), rest, value) if rest else value}
 
 
-@pytest.mark.parametrize("method", [name for name in METHODS if may_need_approval(path_of(name))])
+SHOWN_AS_STEPS = "ImportStatement", "ResolveTransfer"
+"""test_bank_statements.py tests what the approver reads of these."""
+
+
+@pytest.mark.parametrize(
+    "method", [name for name in METHODS if may_need_approval(path_of(name)) and name not in SHOWN_AS_STEPS]
+)
 async def test_every_field_that_takes_effect_changes_what_the_approver_reads(desk, method, monkeypatch):
-    if METHODS[method].containing_service.name == "BankStatementService":
-        pytest.skip("its entries are shown as steps, which test_bank_statements.py tests")
     usual, variants = EXAMPLES[method]
     usual, mismatched = usual | await create_revocable(desk, method), MISMATCHED.get(method, {})
     input_type = METHODS[method].input_type
