@@ -98,7 +98,7 @@ class Manifest(Struct, frozen=True):
     number: int = 0
     """One more than the highest number of the backups that existed beside this one when it was taken."""
     audited_at_us: int = 0
-    """When a backup last audited all records, or 0 if that is unknown, as it is before release 3.1."""
+    """When a backup last audited all records, or 0 if that audit lacked a bank or preceded release 3.1."""
 
     def is_full_audit_due(self, now_us: int) -> bool:
         """Return whether the last full audit is about a week old, or lies in the future."""
@@ -209,10 +209,12 @@ def write_manifest(  # noqa: PLR0913 - the fields of a manifest
     *,
     number: int = 1,
     previous: Backup | None = None,
+    is_audited: bool = False,
 ) -> Backup:
     """Record that the files in the directory ``root`` have passed the audit that produced ``report``.
 
-    The databases of the absent banks must be those of ``previous``, or else be empty.
+    The databases of the absent banks must be those of ``previous``, or else be empty. ``is_audited`` says that the
+    live records from before ``previous`` have been audited too.
     """
     assert report.checkpoint is not None
     atomic_write(root / (_PARTIAL_CHECKPOINT if report.absent else _CHECKPOINT), json.encode(report.checkpoint))
@@ -224,7 +226,9 @@ def write_manifest(  # noqa: PLR0913 - the fields of a manifest
     older = previous.manifest.heads if previous else {}
     heads = {**report.checkpoint.heads, **{bank: older.get(bank) or genesis_head(bank) for bank in report.absent}}
     now_us = clock.wall_us()
-    audited_at_us = previous.manifest.audited_at_us if previous else now_us
+    audited_at_us = 0 if report.absent else now_us
+    if previous and not is_audited:
+        audited_at_us = previous.manifest.audited_at_us
     manifest = Manifest(
         now_us, Contents.of(report), heads, files, cluster_id, fingerprint(key), timeline, number, audited_at_us
     )

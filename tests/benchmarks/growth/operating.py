@@ -28,6 +28,7 @@ START = "Start of the cluster"
 AUDIT, AUDIT_OF_FILES = "Full audit of the running cluster", "Full audit of the database files"
 INCREMENTAL_AUDIT = "Incremental audit after 1% more payments"
 BACKUP, NEXT_BACKUP = "First backup of the running cluster", "Backup after 1% more payments"
+WEEKLY_BACKUP = "Weekly backup with its full audit"
 RESTORE, REHEARSAL = "Restore of a backup", "Rehearsal of a recovery"
 RECOVER = "Recovery of all databases from a backup that lacks 1%"
 RECOVER_FROM_LOG = "Recovery of all databases from the commit log alone"
@@ -176,6 +177,9 @@ def measure_backup(history: History, _: Settings) -> Iterator[Figure]:
         yield Figure(disk_title(BACKUP_DISK), history.payments, _folder_size(Path(first)) / history.payments)
         _add_one_percent(shop, history)
         yield from cost_figures(NEXT_BACKUP, history, run_command(shop, "backup", second, "--previous", first))
+        shutil.rmtree(second)
+        weekly = _run_online(shop, "backup", second, "--previous", first, "--full-audit")
+        yield from cost_figures(WEEKLY_BACKUP, history, *weekly)
         shutil.rmtree(second)
         balance_minor = shop.merchant_balance_minor()
         _lose_all_databases(shop)

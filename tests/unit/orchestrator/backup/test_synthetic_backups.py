@@ -131,11 +131,12 @@ def test_only_a_backup_from_scratch_reads_the_old_records(folder, backups):
 @pytest.mark.parametrize(("settings", "full_days"), [("backups: {}", [0, 7, 14]), ("", [0])])
 def test_scheduled_backups_read_all_records_once_a_week(folder, monkeypatch, settings, full_days):
     folder.config.write_text(f"{folder.config.read_text()}\n{settings}")
-    start_us, previous = clock.wall_us(), {}
+    start_us, results = clock.wall_us(), {}
     for day in 0, 6, 7, 13, 14:
         monkeypatch.setattr(clock, "wall_us", lambda day=day: start_us + day * 86_400_000_000)
-        previous[day] = back_up(folder, f"day-{day}").previous
-    assert [day for day, path in previous.items() if path is None] == full_days
+        results[day] = back_up(folder, f"day-{day}")
+    assert [day for day, result in results.items() if not result.report.is_incremental] == full_days
+    assert [day for day, result in results.items() if result.previous is None] == [0]
 
 
 @pytest.mark.parametrize("name", ["state/HDFC.db", "backup-checkpoint.json", MANIFEST])
