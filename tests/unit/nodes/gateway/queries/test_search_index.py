@@ -25,6 +25,7 @@ from nodes.gateway.queries.search import search_payments
 from nodes.gateway.queries.views import describe_payments, describe_requests
 from nodes.gateway.services import checkout, feed
 from nodes.storage import database_at
+from nodes.storage.errors import CorruptDatabase
 from nodes.storage.search import reader, tree
 from tests.support.databases import alter
 from tests.support.decision_logs import SHOP, START_US, random_log
@@ -432,6 +433,49 @@ async def test_an_audit_of_the_database_finds_a_changed_index(gateway, monkeypat
     gateway.sql(statement)
     [error] = await audit_errors(gateway)
     assert "search_index" in error
+
+
+async def test_an_index_that_an_earlier_release_has_begun_answers_every_search(gateway, monkeypatch):
+    monkeypatch.setattr(tree, "FANOUT", 4)
+    log = random_log(2, 700)
+    with monkeypatch.context() as earlier:
+        earlier.setattr(tree, "compress_rows", lambda rows: [tree.IndexRow(*row) for row in rows.items()])
+        await gateway.write(log[:300])
+    await gateway.restart()
+    await gateway.write(log[300:])
+    await check_payments(gateway, Random(0), SHOP)
+    await check_requests(gateway, Random(0), SHOP)
+    await check_events(gateway, Random(0), "user1")
+    assert await audit_errors(gateway) == []
+
+
+async def test_a_search_fails_instead_of_overlooking_a_row_that_is_damaged(gateway, monkeypatch):
+    monkeypatch.setattr(tree, "FANOUT", 4)
+    await gateway.write(random_log(3, 200))
+    await gateway.stop()
+    gateway.sql("UPDATE search_index SET bucket = substr(bucket, 2)")
+    await gateway.restart()
+    with pytest.raises(CorruptDatabase):
+        await gateway.search("", 10, None, {"user": "nobody"})
+
+
+async def test_every_changed_byte_truncation_or_move_of_a_compressed_row_is_damage():
+    async def read(row_id, stored):
+        async def select(*_):
+            return [tree.IndexRow(row_id, stored)]
+
+        return await tree.SearchTables(select, select).read_rows([row_id])
+
+    bucket = tree.encode({bytes([number]) + b"the same shape": [number] for number in range(20)})
+    [row] = tree.compress_rows({7: bucket})
+    stored = row.bucket
+    assert await read(7, stored) == {7: bucket}
+    assert len(stored) < len(bucket) / 2
+    damaged = {stored[:at] + bytes([byte]) + stored[at + 1 :] for at in range(len(stored)) for byte in range(256)}
+    damaged |= {stored[:end] for end in range(len(stored))} | {stored * 2, tree.encode({})}
+    for row_id, content in (8, stored), *((7, content) for content in damaged - {stored}):
+        with pytest.raises(CorruptDatabase):
+            await read(row_id, content)
 
 
 async def count_work(gateway, call):
