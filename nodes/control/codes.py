@@ -61,6 +61,7 @@ class EventCode(StrEnum):
     ALERT = "alert"
     CERTIFICATE_RENEWAL = "certificate-renewal"
     BACKUP = "backup"
+    REHEARSAL = "rehearsal"
     SHIPMENT = "shipment"
 
 

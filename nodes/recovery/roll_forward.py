@@ -88,6 +88,7 @@ _ADVICE = (
     "Nothing was changed. If you know which database is wrong, move it away and repeat this command, which then"
     " rebuilds it from the other records"
 )
+_REHEARSAL_ADVICE = "The real databases were not read. Replace the backup with `cluster backup --from-scratch`"
 
 
 class RecoveryOrder(GatewayRecovery, frozen=True, kw_only=True):
@@ -194,6 +195,7 @@ class _Attempt:
         self._targets = {**databases, **order.moves}
         self._lost = lost
         self._order = order
+        self._advice = _REHEARSAL_ADVICE if order.is_rehearsal else _ADVICE
         self._undone, self._unstarted = earlier
         self._reach = LogPosition()
         self._staging = staging
@@ -459,7 +461,7 @@ class _Attempt:
                 # Likewise, only the backup may show that cluster.yaml names the wrong kind of ledger.
                 saved = copies[0].manifest.contents if isinstance(copies[0], Backup) else None
                 if not saved or has_own_ledger not in (None, bank in saved.own_ledgers):
-                    raise RecoveryError(f"{bank}'s ledger cannot be rebuilt: {error}. {_ADVICE}") from error
+                    raise RecoveryError(f"{bank}'s ledger cannot be rebuilt: {error}. {self._advice}") from error
                 self._order.announce(f"skipping the backup of {bank}: {error}")
             else:
                 self._staged[bank] = staged
@@ -508,7 +510,9 @@ class _Attempt:
             for bank in order.remote_banks.keys() & {finding.node, finding.witness}:
                 raise AlteredDatabase(bank, str(finding))
         if findings:
-            raise RecoveryError(f"the databases contradict each other: {summarize_findings(findings)}. {_ADVICE}")
+            raise RecoveryError(
+                f"the databases contradict each other: {summarize_findings(findings)}. {self._advice}"
+            )
         self._result.decisions, self._result.is_full_audit = report.decisions, not report.is_incremental
 
     def _run_audit(self, banks: Sequence[str], since: AuditCheckpoint | None) -> AuditReport:

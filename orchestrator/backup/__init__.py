@@ -4,6 +4,7 @@ take             runs `cluster backup`: copies the previous backup, and adds the
 destination      puts a new backup in its place atomically
 retention        deletes old backups, and the segments of the commit log that no kept backup needs
 recover_cluster  runs `cluster recover`, or rehearses it
+rehearsal        rehearses with the scheduled backups, and records the result for the status
 recover_bank     runs `cluster recover BANK` while the other banks pay, and readmits that bank
 keys             finds and installs the saved keys
 configuration    fills a new machine's directory from a backup and the saved keys

@@ -99,13 +99,13 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
     return result
 
 
-def rehearse(folder: ClusterFolder, options: RecoveryOptions) -> RecoveryResult:
+def rehearse(folder: ClusterFolder, options: RecoveryOptions, parent: Path | None = None) -> RecoveryResult:
     """Recover all databases into temporary SQLite files, audit them in full, and delete them.
 
     This only reads the configuration, the keys, the backups and the commit logs, so the cluster can be running.
-    Raises `CommandError` if a recovery would fail.
+    The files are created in ``parent``, or else in TMPDIR. Raises `CommandError` if a recovery would fail.
     """
-    with sigterm_as_ctrl_c(), _scratch(folder) as scratch:
+    with sigterm_as_ctrl_c(), _scratch(folder, parent) as scratch:
         filled, order = _prepare(folder, options, scratch)
         if options.keys and order.backups:  # Prove that the saved keys would also suffice on a new machine.
             empty = ClusterFolder(scratch.root / "new", folder.config_name)
@@ -116,8 +116,8 @@ def rehearse(folder: ClusterFolder, options: RecoveryOptions) -> RecoveryResult:
 
 
 @contextmanager
-def _scratch(folder: ClusterFolder) -> Iterator[ClusterFolder]:
-    with TemporaryDirectory(prefix="cluster-") as root:
+def _scratch(folder: ClusterFolder, parent: Path | None = None) -> Iterator[ClusterFolder]:
+    with TemporaryDirectory(prefix="cluster-", dir=parent) as root:
         scratch = ClusterFolder(Path(root).resolve(), folder.config_name)
         scratch.state.mkdir(mode=0o700)
         yield scratch

@@ -19,6 +19,7 @@ from orchestrator.cli.options import (
     by_option,
     choose_folder,
     complete_node,
+    lifeline_option,
     output_option,
     reach_pods,
     require_folder,
@@ -85,9 +86,11 @@ def recovery_options(command: Callable[..., None]) -> Callable[..., None]:
     "is_rehearsal",
     is_flag=True,
     help="Recover all databases from the backup and the commit log into a temporary directory, run a full audit,"
-    " and delete the result. The cluster can keep running, and is not changed.",
+    " and delete the result. The cluster can keep running, and is not changed. With the section `backups` in"
+    " cluster.yaml, the supervisor does this every month, and `cluster status` warns if it has failed.",
 )
 @recovery_options
+@lifeline_option
 @click.option("-f", "--file", **FILE)
 @click.pass_context
 def recover(ctx: click.Context, /, *, bank: str | None, is_rehearsal: bool, file: Path, **values: Any) -> None:
@@ -121,6 +124,7 @@ def recover(ctx: click.Context, /, *, bank: str | None, is_rehearsal: bool, file
       cluster recover --rehearse --keys cluster.keys
     """
     from orchestrator.backup.recover_cluster import recover_cluster, rehearse
+    from orchestrator.backup.rehearsal import is_scheduled, rehearse_and_record
 
     options = read_options(values | {"yes": values["yes"] or is_rehearsal})
     if (bank or is_rehearsal) and (options.dry_run or options.to_us is not None):
@@ -134,7 +138,11 @@ def recover(ctx: click.Context, /, *, bank: str | None, is_rehearsal: bool, file
     folder = choose_folder(ctx, file, may_be_new=may_be_new)
     if not is_rehearsal:
         require_here(ctx, folder, "on a new machine, pass --backup and --keys; to recover")
-    result = (rehearse if is_rehearsal else recover_cluster)(folder, options)
+        result = recover_cluster(folder, options)
+    elif is_scheduled(folder, options) and not values["accept_loss"]:
+        result = rehearse_and_record(folder, options)
+    else:
+        result = rehearse(folder, options)
     print_recovery(result, values["output"], dry_run=options.dry_run, is_rehearsal=is_rehearsal)
     if options.keys and not (is_rehearsal or options.dry_run or (folder.root / "host").exists()):
         _announce("If this server needs the systemd unit and the nginx site, run `cluster export host`.")

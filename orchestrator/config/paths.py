@@ -398,6 +398,21 @@ class ClusterFolder:
         return self.state / "alerts.json"
 
     @property
+    def audit_result(self) -> Path:
+        """The file in which `cluster backup` records the result of its last full audit."""
+        return self.state / "audit.result.json"
+
+    @property
+    def rehearsal_result(self) -> Path:
+        """The file in which `cluster recover --rehearse` records its last result."""
+        return self.state / "rehearsal.result.json"
+
+    @property
+    def rehearsal(self) -> Path:
+        """The directory in which a rehearsal of the scheduled backups keeps its temporary databases."""
+        return self.state / "rehearsal"
+
+    @property
     def shipments(self) -> Path:
         """The file in which `cluster ship` records what the off-site repository contains."""
         return self.state / "shipments.json"

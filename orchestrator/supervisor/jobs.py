@@ -2,7 +2,7 @@
 
 - A job is due when its schedule says so, and whenever the clock has been set back to before its last run.
 - A run that fails or is killed is repeated after a growing delay, and the runs of one job never overlap.
-- A daily job's `JobRecord` survives a restart, so a missed or interrupted run is made up at the next start.
+- The `JobRecord` of a daily or monthly job survives a restart, so a missed or interrupted run is made up.
 
 Schedules follow the wall clock, so they include any time during which the machine is suspended.
 """
@@ -10,7 +10,7 @@ Schedules follow the wall clock, so they include any time during which the machi
 import asyncio
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime, timedelta
@@ -45,6 +45,10 @@ class Job:
     at: str = ""
     """The time of the daily run in ``time_zone``, such as ``03:00``. A job that has never run is due at once."""
     time_zone: str = "UTC"
+    days: int = 1
+    """The number of days between two runs of a job with ``at``. The delays after a failure grow in proportion."""
+    after: str = ""
+    """The name of another job. While that job is due, this one waits."""
 
     def is_due(self, done_s: float, now_s: float) -> bool:
         """Return whether the job must run, if its last completed run began at ``done_s``. Both are Unix times."""
@@ -54,6 +58,7 @@ class Job:
         today = datetime.fromtimestamp(now_s, ZoneInfo(self.time_zone))
         today = today.replace(hour=hour, minute=minute, second=0, microsecond=0, fold=0)
         scheduled = today if today.timestamp() <= now_s else today - timedelta(days=1)
+        scheduled -= timedelta(days=self.days - 1)
         return not scheduled.timestamp() <= done_s <= now_s
 
 
@@ -81,18 +86,22 @@ class JobRunner:
             with suppress(OSError, ValueError, TypeError):  # Without its record, the job is due.
                 self.record = JobRecord(**json.loads(self._path.read_bytes()))
 
-    async def run(self, is_cluster_ready: Callable[[], bool]) -> None:
-        """Run the job whenever it is due, until the task is cancelled.
+    def is_due(self) -> bool:
+        """Return whether the job must run. It stays due until a run has completed."""
+        return self._job.is_due(self.record.done_s, time.time())
+
+    async def run(self, is_cluster_ready: Callable[[], bool], runners: Mapping[str, "JobRunner"] = {}) -> None:
+        """Run the job whenever it is due, until the task is cancelled. ``runners`` maps the names of all jobs.
 
         A daily job first waits for the cluster to start, but not for long, because a node may stay down.
         """
         deadline_s = time.monotonic() + _START_DELAY_MAX_S
         while self._job.at and not is_cluster_ready() and time.monotonic() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(until_tick_s(_CLOCK_CHECK_INTERVAL_S))
-        delay_s = _RETRY_DELAY_S
+        delay_s, first = _RETRY_DELAY_S, runners.get(self._job.after)
         while True:
-            if self._job.is_due(self.record.done_s, time.time()) and not await self._run_once():
-                await asyncio.sleep(delay_s)
+            if self.is_due() and not (first and first.is_due()) and not await self._run_once():
+                await asyncio.sleep(delay_s * self._job.days)
                 delay_s = min(2 * delay_s, _RETRY_DELAY_MAX_S, self._job.interval_s or _RETRY_DELAY_MAX_S)
             else:
                 delay_s = _RETRY_DELAY_S

@@ -49,7 +49,7 @@ def test_a_cluster_continues_in_a_new_folder_from_a_backup_taken_under_load(clus
         assert (report["findings"], report["decisions"]) == ([], saved["decisions"] + 1)
 
 
-def test_the_supervisor_takes_a_backup_and_notices_when_it_is_deleted(tmp_path):
+def test_the_supervisor_takes_a_backup_rehearses_with_it_and_notices_when_it_is_deleted(tmp_path):
     def status():
         return json.loads(cluster.run("status", "-o", "json", expect=None).stdout)
 
@@ -63,8 +63,13 @@ def test_the_supervisor_takes_a_backup_and_notices_when_it_is_deleted(tmp_path):
         wait_until(lambda: status()["nodes"][0]["backup_age_s"] is not None, "the first backup exists")
         wait_until((cluster.folder / "state/backup.job.json").exists, "its command has exited")
         assert "backup" in status()["summary"]
+        wait_until((cluster.folder / "state/rehearsal.job.json").exists, "the first rehearsal has ended")
+        assert warnings() == []
         shutil.rmtree(tmp_path / "nas")
         wait_until(lambda: "backup_missing" in warnings(), "the backup is missed")
+        cluster.run("recover", "--rehearse", expect=1)
         cluster.run("up")
         cluster.run("backup")
+        wait_until(lambda: warnings() == ["rehearsal_failed"], "only the rehearsal's warning remains")
+        cluster.run("recover", "--rehearse")
         wait_until(lambda: not warnings(), "the warning ends")

@@ -4,9 +4,11 @@ from contextlib import closing, contextmanager
 
 import apsw
 import pytest
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from interbank.blocking import run_without_loop
+from nodes.core.models import Decision
 from nodes.recovery.manifest import write_manifest
 from nodes.recovery.options import RecoveryOptions
 from nodes.recovery.point_in_time import END_OF_BACKUP
@@ -93,12 +95,14 @@ def run_banks(folder, monkeypatch):
     def run(change):
         @contextmanager
         def read_running(_, since, *, include_passwords, skipped):
-            assert include_passwords
+            assert include_passwords or not since
             banks = {bank: folder.database(bank) for bank in BANKS}
             with read_stopped(folder.database("gateway"), banks, since) as (gateway, ledgers):
-                yield (
-                    replace(gateway, absent=skipped),
-                    [bank for bank in change(ledgers) if bank.name not in skipped],
+                for page in gateway.decisions():  # A value of the wrong type does not survive the wire.
+                    msgpack.decode(msgpack.encode(page), type=list[Decision])
+                yield (  # A running node does not check its constraints and indexes for an audit.
+                    replace(gateway, absent=skipped, file_errors=()),
+                    [replace(bank, file_errors=()) for bank in change(ledgers) if bank.name not in skipped],
                 )
 
         monkeypatch.setattr(backup_module, "is_responding", lambda _: True)

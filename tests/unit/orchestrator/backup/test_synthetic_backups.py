@@ -121,7 +121,7 @@ def test_a_backup_is_restored_without_its_predecessor(folder, backups, tmp_path)
     assert restore_and_audit(folder, backups[1].rename(tmp_path / "moved")) == 2
 
 
-def test_only_a_backup_from_scratch_reads_the_old_records(folder, backups):
+def test_an_ordinary_backup_does_not_read_the_old_records(folder, backups):
     alter(folder.database("gateway"), "UPDATE decision SET amount_minor = 1 WHERE sequence = 1")
     with pytest.raises(CommandError, match="were altered"):
         save_as(folder, "wednesday")
@@ -174,7 +174,7 @@ def test_a_backup_includes_a_bank_that_the_previous_backup_lacks(folder, backups
     assert (folder.root / "backups/wednesday/state/AXIS.db").exists()
 
 
-@pytest.mark.parametrize("cover", ["none", "a new bank", "a damaged backup", "--from-scratch"])
+@pytest.mark.parametrize("cover", ["none", "a new bank", "a damaged backup", "--from-scratch", "--full-audit"])
 def test_reading_everything_does_not_hide_a_rewritten_history(folder, backups, cover):
     shutil.copytree(backups[0] / "state", folder.state, dirs_exist_ok=True)
     pay(folder)

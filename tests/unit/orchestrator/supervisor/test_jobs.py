@@ -106,6 +106,28 @@ async def test_a_finding_of_the_audit_is_reported_and_not_repeated(run):
     assert (record.error, bool(record.done_s)) == ("rewritten", True)
 
 
+@pytest.mark.parametrize(
+    ("now", "is_due"), [("2026-01-02T04:00Z", False), ("2026-01-31T02:59Z", False), ("2026-01-31T03:00Z", True)]
+)
+def test_a_monthly_job_is_due_on_the_thirtieth_night(now, is_due):
+    times = (datetime.fromisoformat(text).timestamp() for text in ("2026-01-01T03:10Z", now))
+    assert Job("rehearsal", [], at="03:00", days=30).is_due(*times) == is_due
+
+
+async def test_a_rehearsal_waits_until_the_backup_has_succeeded(tmp_path):
+    backup = daily(f"mkdir {tmp_path}/once 2>/dev/null && exit 1; echo done")
+    names, both = [], (Job("rehearsal", ["echo"], at="03:00", after="backup"), backup)
+    runners = {
+        job.name: JobRunner(job, ClusterFolder(tmp_path), lambda *event: names.append(event[1]), 0) for job in both
+    }
+    async with (
+        running(runners["rehearsal"].run(lambda: True, runners)),
+        running(runners["backup"].run(lambda: True)),
+    ):
+        await until(lambda: "rehearsal" in names)
+    assert names == ["backup", "backup", "rehearsal"]
+
+
 async def test_a_job_runs_at_low_priority(run):
     script = "import os, time\nwhile os.nice(0) < 10: time.sleep(0.01)\nprint('low')"
     assert (await run(Job("backup", [sys.executable, "-c", script], at="03:00")))[0] == ["low"]
