@@ -98,6 +98,10 @@ class StepBack(Struct, kw_only=True):
         self.repairs.setdefault(repair, []).append(name)
 
 
+class NoEarlierBackup(RecoveryError):
+    """None of the given backups is old enough for a step back."""
+
+
 def format_time(at_us: int) -> str:
     """Return a Unix time in microseconds in the cluster's time zone, in a form that ``--to`` accepts."""
     return format_with_offset(datetime.fromtimestamp(at_us // 1_000_000, UTC))
@@ -122,9 +126,10 @@ async def choose_backup(latest: GatewayStore, backups: Sequence[Backup], to_us: 
     choice = "omit --to to recover the whole history"
     if oldest_us is not None and oldest_us + 999_999 <= ends_at_us:
         choice = f"choose a time from {format_time(oldest_us + 999_999)} to {format_time(ends_at_us)}"
-    raise RecoveryError(
+    raise NoEarlierBackup(
         "nothing was changed, because going back needs a backup of this history from before that time, and"
-        f" none was found: pass the directory of such a backup with --backup, or {choice}"
+        f" none was found: pass the directory of such a backup with --backup, or {choice}. To get one from an"
+        " off-site repository, see docs/how-to/off-site-backups.md#go-back-beyond-the-local-backups"
     )
 
 

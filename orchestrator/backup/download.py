@@ -2,6 +2,7 @@
 
 import re
 import shutil
+from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -11,13 +12,22 @@ from msgspec import structs
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.common.location import MANIFEST
+from nodes.recovery.manifest import Backup, BackupError, Problem, open_backup
 from nodes.recovery.options import RecoveryOptions
+from nodes.recovery.roll_forward import RecoveryOrder
 from orchestrator.admin.disks import list_backup_directories
-from orchestrator.backup.keys import Keys
+from orchestrator.backup.keys import Keys, find_keys
 from orchestrator.backup.restic import BACKUP, LOG, TRANSFER_TIMEOUT_S, Restic, find_newest
 from orchestrator.backup.ship import identify_address
+from orchestrator.backup.take import NAME_FORMAT
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.config.paths import COMMIT_LOG, ClusterFolder, has_content, is_unedited_template
+from orchestrator.config.paths import (
+    BACKUP_NAME_PATTERN,
+    COMMIT_LOG,
+    ClusterFolder,
+    has_content,
+    is_unedited_template,
+)
 from orchestrator.pki.key_file import RELATIVE
 from orchestrator.pki.offsite_keys import REPOSITORY, read_address
 from orchestrator.supervisor.shipments import read_shipments, write_shipments
@@ -65,11 +75,50 @@ def download(folder: ClusterFolder, keys: Keys, options: RecoveryOptions) -> Non
         shutil.rmtree(site.root, ignore_errors=True)
 
 
-def _fetch(folder: ClusterFolder, keys: Keys, options: RecoveryOptions, site: ClusterFolder) -> None:
-    """Give ``site`` the newest snapshots, and the cluster.yaml that the recovery will use."""
+def download_earlier(
+    folder: ClusterFolder, options: RecoveryOptions, order: RecoveryOrder, site: ClusterFolder
+) -> Iterator[Backup]:
+    """Yield the repository's other backups from before the time to go back to, newest first.
+
+    Each one replaces its predecessor in ``site``. Raises `CommandError` or OSError.
+    """
+    assert order.to_us is not None
+    keys = find_keys(folder, options.keys)
+    _unpack_keys(keys, site)
+    if not (directory := next(filter(read_address, (folder.offsite_keys, site.offsite_keys)), None)):
+        return
+    options.announce("No local backup is old enough, so the off-site repository is searched.")
+    restic = Restic(directory, site.shipment_cache)
+    snapshots = [snapshot for snapshot in restic.list_snapshots() if BACKUP in snapshot.tags]
+    sources = {name: each.id for each in snapshots for name in each.names if Path(name).match(BACKUP_NAME_PATTERN)}
+    limit = datetime.fromtimestamp(order.to_us // 1_000_000, UTC).strftime(NAME_FORMAT)
+    names = {name for name in sources if name <= limit} - {backup.path.name for backup in order.backups}
+    for name in sorted(names, reverse=True):
+        shutil.rmtree(site.backups, ignore_errors=True)
+        options.announce(f"Downloading the backup {name}.")
+        selection = sources[name], f"--include=/{name}", f"--target={site.backups}"
+        restic.run("restore", "--no-lock", *selection, timeout_s=TRANSFER_TIMEOUT_S)
+        try:
+            yield open_backup(
+                site.backups / name, keys.backup, keys.cluster_id, unauthenticated=options.is_unauthenticated
+            )
+        except BackupError as error:
+            if error.problem is not Problem.DAMAGED:  # The earlier ones would have the same problem.
+                raise
+            options.announce(f"skipping a backup: {error.cause}")
+    if sources:
+        options.announce(f"The oldest backup in the repository is {min(sources)}.")
+
+
+def _unpack_keys(keys: Keys, site: ClusterFolder) -> None:
     for name, content in keys.saved.items():
         if name.parent == RELATIVE.offsite_keys:
             atomic_write(site.root / name, content)
+
+
+def _fetch(folder: ClusterFolder, keys: Keys, options: RecoveryOptions, site: ClusterFolder) -> None:
+    """Give ``site`` the newest snapshots, and the cluster.yaml that the recovery will use."""
+    _unpack_keys(keys, site)
     restic = Restic(site.offsite_keys, site.shipment_cache)
     snapshots = restic.list_snapshots()
     for tag, noun, target in ((BACKUP, "backups", site.backups), (LOG, "commit log", site.root / COMMIT_LOG)):

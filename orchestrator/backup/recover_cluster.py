@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import dropwhile
@@ -26,6 +26,7 @@ from nodes.core.registry import DeclaredUser, RegistryChange
 from nodes.core.replay import RecoveryError
 from nodes.recovery.manifest import OUTBOX, Backup
 from nodes.recovery.options import RecoveryOptions
+from nodes.recovery.point_in_time import NoEarlierBackup
 from nodes.recovery.replay import Heads
 from nodes.recovery.result import RecoveryResult
 from nodes.recovery.roll_forward import RecoveryOrder, recover_databases
@@ -34,7 +35,7 @@ from nodes.storage.commit_log import LogDamaged
 from orchestrator.admin.client import connect_bank
 from orchestrator.admin.disks import add_backup_directory, list_backup_directories
 from orchestrator.backup.configuration import Filled, fill_directory
-from orchestrator.backup.download import download, download_apart, needs_download
+from orchestrator.backup.download import download, download_apart, download_earlier, needs_download
 from orchestrator.backup.keys import Keys, find_keys, find_lost_revocations
 from orchestrator.backup.moving import find_former_files, retire_file
 from orchestrator.backup.outbox import forget_dropped, recover_outbox
@@ -83,8 +84,10 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
             remote_banks={bank: partial(connect_bank, config, bank) for bank in config.remote_banks},
             moves={node: database_at(locations[node]) for node in former},
         )
+        site = ClusterFolder(scratch.root / "earlier", folder.config_name)
+        earlier = () if options.backup else download_earlier(folder, options, order, site)
         with postgres.running(config):
-            result = _recover({**locations, **former}, folder.outbox, order)
+            result = _recover({**locations, **former}, folder.outbox, order, earlier)
         if not options.dry_run:
             for node in former:
                 result.databases[node].previous = str(retire_file(folder, node, locations[node]))
@@ -231,7 +234,11 @@ def _list_admitted(settings: RegistryChange) -> set[str]:
     return banks | {f"the login provider {provider.issuer} of {provider.name}" for provider in settings.providers}
 
 
-def _recover(locations: Mapping[str, Location], outbox: Path, order: RecoveryOrder) -> RecoveryResult:
+def _recover(
+    locations: Mapping[str, Location], outbox: Path, order: RecoveryOrder, earlier: Iterable[Backup] = ()
+) -> RecoveryResult:
+    """Recover the databases. ``earlier`` is read only while no backup is old enough for a step back."""
+    local, remaining = order.backups, iter(earlier)
     started_s, databases = time.monotonic(), {node: database_at(place) for node, place in locations.items()}
 
     def add_outbox(result: RecoveryResult, order: RecoveryOrder) -> None:
@@ -244,7 +251,14 @@ def _recover(locations: Mapping[str, Location], outbox: Path, order: RecoveryOrd
         order.confirm(plan)
 
     try:
-        result = asyncio.run(recover_databases(databases, replace(order, confirm=confirm)))
+        while True:
+            try:
+                result = asyncio.run(recover_databases(databases, replace(order, confirm=confirm)))
+                break
+            except NoEarlierBackup:
+                if not (backup := next(remaining, None)):
+                    raise
+                order = replace(order, backups=[*local, backup])
         add_outbox(result, replace(order, announce=lambda _: None) if OUTBOX in result.databases else order)
         if not order.dry_run and GATEWAY in result.recovered:
             asyncio.run(forget_dropped(outbox, order.moves.get(GATEWAY) or databases[GATEWAY]))

@@ -48,6 +48,8 @@ class Snapshot(NamedTuple):
     id: str
     host: str
     tags: frozenset[str]
+    names: frozenset[str] = frozenset()
+    """The entries at the top of the snapshot."""
 
 
 def find_newest(snapshots: list[Snapshot], tag: str) -> Snapshot | None:
@@ -78,6 +80,7 @@ class Restic:
                 fields["id"],
                 fields.get("hostname", ""),
                 frozenset(fields.get("tags") or ()),
+                frozenset(Path(path).name for path in fields.get("paths") or ()),
             )
             for fields in json.loads(self.run("snapshots", "--json", "--no-lock")) or ()
         )

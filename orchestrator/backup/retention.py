@@ -2,10 +2,13 @@
 
 Every backup that stays beside the new one, or in the cluster's own backups/, can still be rolled forward. Backups
 in other directories are unknown here. They still stand alone, but the log may no longer reach back to them.
+
+Unless the operator has chosen a number, a backup goes early once the off-site repository has it. The log is small,
+so it then stays for all recent backups, which can therefore be downloaded and rolled forward.
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from itertools import dropwhile
@@ -22,16 +25,18 @@ from nodes.storage.commit_log import list_timelines
 from nodes.storage.commit_log_files import LogFiles
 from nodes.storage.commit_log_process import ProcessCaller
 from nodes.storage.log_retention import Horizon
+from orchestrator.admin.backup_history import BackupSummary, read_backup_history, remember_backup
 from orchestrator.admin.disks import find_missing_mount
 from orchestrator.admin.users import is_running
 from orchestrator.backup.destination import discard
-from orchestrator.config.paths import ClusterFolder
+from orchestrator.backup.ship import list_shipped_backups
+from orchestrator.config.paths import BACKUP_NAME_PATTERN, ClusterFolder
+from orchestrator.config.schema import KEEP_DEFAULT, KEEP_WHEN_SHIPPED
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.output.formats import format_size, pluralize
 from orchestrator.pki.hmac_keys import read_hmac_key, require_backup_key
 from orchestrator.supervisor.preflight import own_commit_logs
 
-_NAME_PATTERN = "????-??-??T??-??-??Z"
 _POSSIBLY_NEEDED = Problem.DAMAGED, Problem.WRONG_KEY, Problem.NEWER_RELEASE
 _Logs = Mapping[Path, tuple[ProcessCaller, LogPosition]]
 """The process that accesses each log, and the log's end, by directory."""
@@ -45,7 +50,7 @@ class Pruned(Struct):
     segment_bytes: int = 0
     horizon: Horizon | None = None
     oldest: Path | None = None
-    """The backup that determines ``horizon``."""
+    """The backup that determines ``horizon``, if it still exists."""
     problems: list[str] = []
 
     def describe(self) -> list[str]:
@@ -59,7 +64,7 @@ class Pruned(Struct):
         return lines
 
 
-def prune(config: ClusterConfig, new: Path, keep: int) -> Pruned:
+def prune(config: ClusterConfig, new: Path, keep: int | None) -> Pruned:
     """Run `delete_old_backups`, and then delete the segments on this host that the other backups do not need.
 
     Raises `CommandError` if a backup cannot be deleted. A log that fails or hangs is only listed as a problem.
@@ -74,31 +79,36 @@ def prune(config: ClusterConfig, new: Path, keep: int) -> Pruned:
         ) from error
 
 
-def delete_old_backups(folder: ClusterFolder, new: Path, keep: int) -> list[Path]:
+def delete_old_backups(folder: ClusterFolder, new: Path, keep: int, shipped: Collection[str] = ()) -> list[Path]:
     """Keep the backup ``new`` and the ``keep - 1`` backups before it, and delete and return the earlier ones.
 
     Only authenticated backups of this cluster that are in the same directory under their default name are counted
     or deleted, except for those with a `Backup.keep_marker`. A backup that is later in the history than ``new``
     always stays, so two concurrent commands cannot delete each other's backups. After a recovery that has begun a
-    timeline, nothing is deleted until that timeline has ``keep`` backups. Raises OSError.
+    timeline, nothing is deleted until that timeline has ``keep`` backups. The backups whose names are in
+    ``shipped`` stay only while they are among the newest `KEEP_WHEN_SHIPPED`. Raises OSError.
     """
     new = new.resolve()
     backups, _ = find_backups(new.parent, require_backup_key(folder), folder.read_cluster_id())
     paths = [backup.path for backup in backups if not backup.keep_marker.exists()]
-    own = [path for path in paths if path.parent == new.parent and path.match(_NAME_PATTERN)]
+    own = [path for path in paths if path.parent == new.parent and path.match(BACKUP_NAME_PATTERN)]
     candidates = list(dropwhile(lambda path: path != new, own))
     timelines = {backup.manifest.timeline for backup in backups if backup.path in candidates[:keep]} - {0}
+    early = [path for path in candidates[KEEP_WHEN_SHIPPED:keep] if path.name in shipped]
     # The last backups of an earlier timeline may be of a discarded history, and must not displace older ones.
-    expired = candidates[keep:] if len(timelines) <= 1 else []
+    expired = [*early, *candidates[keep:]] if len(timelines) <= 1 else []
     for path in expired:
         with suppress(FileNotFoundError):  # A concurrent command has deleted it.
             discard(path)
     return expired
 
 
-async def _prune(config: ClusterConfig, new: Path, keep: int) -> Pruned:
+async def _prune(config: ClusterConfig, new: Path, keep: int | None) -> Pruned:
     folder, pruned = config.folder, Pruned()
-    timeline = open_backup(new, require_backup_key(folder)).manifest.timeline
+    backup = open_backup(new, require_backup_key(folder))
+    remember_backup(folder, backup)
+    timeline, uses_repository = backup.manifest.timeline, config.offsite and not keep
+    shipped = list_shipped_backups(config) if uses_repository else ()
     with ExitStack() as stack:
         logs = {} if config.deployment else await _open_logs(config, stack, pruned)
         logged = max((end.timeline for _, end in logs.values()), default=0)
@@ -109,8 +119,8 @@ async def _prune(config: ClusterConfig, new: Path, keep: int) -> Pruned:
                 " `cluster recover` may still need the older backups: take a backup while the cluster is up"
             )
             return pruned
-        pruned.backups = delete_old_backups(folder, new, keep)
-        _find_horizon(folder, new.parent, timeline, pruned)
+        pruned.backups = delete_old_backups(folder, new, keep or KEEP_DEFAULT, shipped)
+        _find_horizon(folder, new.parent, timeline, read_backup_history(folder) if uses_repository else (), pruned)
         for path in logs.keys() & own_commit_logs(config) if logs else ():
             files, end = logs[path]
             try:
@@ -137,7 +147,9 @@ async def _open_logs(config: ClusterConfig, stack: ExitStack, pruned: Pruned) ->
     return logs
 
 
-def _find_horizon(folder: ClusterFolder, parent: Path, timeline: int, pruned: Pruned) -> None:
+def _find_horizon(
+    folder: ClusterFolder, parent: Path, timeline: int, recent: Sequence[BackupSummary], pruned: Pruned
+) -> None:
     """Set the horizon of ``pruned``, unless a backup may exist whose position is unknown."""
     kept, doubts = list[Backup](), []
     for directory in {parent.resolve(), folder.backups.resolve()}:
@@ -150,9 +162,10 @@ def _find_horizon(folder: ClusterFolder, parent: Path, timeline: int, pruned: Pr
         pruned.problems.append(f"no segment of the commit log was deleted, because {doubts[0]}")
     elif kept and timeline:
         oldest = min(kept, key=lambda backup: backup.manifest.heads[GATEWAY].number)
-        oldest_timeline = min(backup.manifest.timeline for backup in kept)
-        pruned.horizon = Horizon(timeline, oldest.manifest.heads[GATEWAY].number, oldest_timeline)
-        pruned.oldest = oldest.path
+        needed = [*map(BackupSummary.of, kept), *recent]
+        entry = min(backup.entry for backup in needed)
+        pruned.horizon = Horizon(timeline, entry, min(backup.timeline for backup in needed))
+        pruned.oldest = oldest.path if oldest.manifest.heads[GATEWAY].number == entry else None
 
 
 def _explain(log: Path, error: OSError) -> str:

@@ -1,7 +1,8 @@
 """Implements `cluster ship`, which copies the backups and the commit log to a restic repository.
 
 A snapshot contains either all local backups or all local commit logs, so the newest snapshot of each kind is all
-that a recovery needs. Its tags name its kind and its timeline, and its host names the cluster directory.
+that a recovery needs, unless it goes back further in time. A snapshot's tags name its kind and its timeline, and
+its host names the cluster directory.
 
 - A repository is created only if this cluster has never seen one at that address.
 - The repository belongs to the directory that made the newest snapshot, and no other directory writes to it.
@@ -52,7 +53,9 @@ _LOG_TIMEOUT_S = 900.0
 _ATTEMPTS = 3
 _PRUNE_INTERVAL_S = 86_400.0
 _PRUNE_RETRY_S = 3600.0
-_POLICY = "--keep-within=2h", "--keep-daily=7", "--keep-weekly=8", "--keep-monthly=12"
+_THINNING = "--keep-daily=70", "--keep-weekly=54"
+_POLICY = {BACKUP: ("--keep-within=14d", *_THINNING), LOG: ("--keep-within=2h", *_THINNING)}
+"""A snapshot may contain only the last day or two, so the repository's depth must come from their number."""
 _NOT_SHIPPED = "owner", ".*.part"
 
 
@@ -85,6 +88,22 @@ def ship(config: ClusterConfig, backups: Path, logs: Path, *, init: bool, take_o
         unsaved_s = time.time()
         shipment.update(done_s=unsaved_s, unsaved_keys_s=unsaved_s if unsaved_keys_warning(config.folder) else 0.0)
         return shipment.record
+
+
+def list_shipped_backups(config: ClusterConfig) -> set[str]:
+    """Return the names of the backups that the repository has now, or nothing if there is any doubt.
+
+    The record alone would miss a repository that is lost, and the listing alone would trust a partial snapshot.
+    """
+    folder, record = config.folder, read_shipments(config.folder)
+    if names := record.list_safe_backups(config.offsite):
+        with suppress(CommandError, OSError):  # The shipments' own warning reports the cause.
+            restic = Restic(folder.offsite_keys, folder.shipment_cache)
+            newest = find_newest(restic.list_snapshots(), BACKUP)
+            is_same = identify_address(restic.address) == record.repository
+            if is_same and newest and newest.host == _identify_directory(folder):
+                return names & newest.names
+    return set()
 
 
 def identify_address(address: str) -> str:
@@ -150,7 +169,7 @@ class _Shipment:
             source = within_timeout(directory, partial(_list_backups, self._folder, directory))
         if source and (source.version != self.record.backups_version or not self._has_own(BACKUP)):
             self._send(BACKUP, source, TRANSFER_TIMEOUT_S)
-            self.update(backups_version=source.version)
+            self.update(backups_version=source.version, backup_names=source.names)
         self.update(has_backup=bool(source or find_newest(self._snapshots, BACKUP)))
 
     def send_log(self, root: Path, members: list[str]) -> None:
@@ -189,8 +208,10 @@ class _Shipment:
             raise CommandError(f"everything was shipped, but the daily check failed: {self.record.prune_error}")
 
     def _prune_and_check(self) -> None:
-        selection = f"--tag={LOG}", f"--tag={BACKUP}", "--group-by=host,tags"
-        self._restic.run("forget", "--prune", *selection, *_POLICY, timeout_s=TRANSFER_TIMEOUT_S)
+        for tag, rules in _POLICY.items():
+            selection = f"--tag={tag}", "--group-by=host,tags"
+            self._restic.run("forget", *selection, *rules, timeout_s=TRANSFER_TIMEOUT_S)
+        self._restic.run("prune", timeout_s=TRANSFER_TIMEOUT_S)
         # A shipment trusts the index, so it would not notice that the storage has lost files.
         self._restic.run("check", timeout_s=TRANSFER_TIMEOUT_S)
 

@@ -102,9 +102,10 @@ def recover(ctx: click.Context, /, *, bank: str | None, is_rehearsal: bool, file
     empty directory, and it downloads the off-site copy. Without such a copy, also pass `--backup`, and put the
     commit log into that directory.
 
-    With `--to`, the command goes back to any moment since the oldest backup. That is a last resort, because it
-    discards honest payments too. Nothing that was granted later survives, and everything that was withdrawn later
-    stays withdrawn. Until the cluster is started again, a plain `cluster recover` undoes that step.
+    With `--to`, the command goes back to any moment since the oldest backup, which it downloads if only the
+    off-site repository still has it. That is a last resort, because it discards honest payments too.
+    Nothing that was granted later survives, and everything that was withdrawn later stays withdrawn.
+    Until the cluster is started again, a plain `cluster recover` undoes that step.
 
     With BANK, the gateway must be running, and the other banks keep paying. The command stops that bank, rebuilds
     its ledger from the gateway's decisions, starts the bank, and readmits it. A bank that runs elsewhere is only

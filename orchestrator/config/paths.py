@@ -21,6 +21,8 @@ from nodes.core.process_names import API, GATEWAY, LEDGER, POSTGRES
 CONFIG_NAME = "cluster.yaml"
 PROXY = "proxy"
 """The name of Envoy's certificate."""
+BACKUP_NAME_PATTERN = "????-??-??T??-??-??Z"
+"""Matches the default name of a backup. A backup with any other name is never deleted."""
 COMMIT_LOG = "commit-log"
 """The default directory for the gateway's commit logs."""
 SANDBOX_MARKER = ".sandbox"
@@ -381,6 +383,11 @@ class ClusterFolder:
     def restoring(self) -> Path:
         """A marker file that exists while a recovery is filling a new directory."""
         return self.state / "restoring"
+
+    @property
+    def backup_history(self) -> Path:
+        """The file that records the position and size of the recent backups."""
+        return self.state / "backup-history.json"
 
     @property
     def backup_place(self) -> Path:

@@ -703,6 +703,10 @@ class SettlementConfig(Section):
     """
 
 
+KEEP_DEFAULT, KEEP_WHEN_SHIPPED = 5, 2
+"""The most and the fewest local backups that stay if `BackupsConfig.keep` is not set."""
+
+
 class BackupsConfig(Section):
     """Where and when the supervisor backs up the cluster. A plain `cluster backup` uses the same settings."""
 
@@ -714,9 +718,10 @@ class BackupsConfig(Section):
     """The time of the daily backup, on the 24-hour clock in the cluster's `time_zone`. A missed backup is made up
     when the cluster next starts. The default is `"03:00"`.
     """
-    keep: Annotated[int, BeforeValidator(parse_count)] = 14
+    keep: Annotated[int | None, BeforeValidator(parse_count)] = None
     """How many backups are kept. After a successful backup, the older ones are deleted, together with the part of
-    the commit log that only they needed. Write a whole number from 1 to 999999999. The default is `14`.
+    the commit log that only they needed. Write a whole number from 1 to 999999999. By default, five are kept, or
+    only two if the `offsite` repository has the others.
     """
     offsite: Annotated[str | None, BeforeValidator(parse_repository)] = None
     """The restic repository to which the backups and, every minute, the commit log are shipped, such as

@@ -17,7 +17,7 @@ from interbank.tls import is_issued_by
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from orchestrator.config.paths import CONFIG_NAME, ClusterFolder, Deployment
-from orchestrator.config.schema import BackupsConfig
+from orchestrator.config.schema import KEEP_DEFAULT
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.deploy.processes import BACKUPS_PATH, Files
 from orchestrator.deploy.remote_host import mark_deployed
@@ -34,6 +34,8 @@ from orchestrator.pki.x509 import (
 )
 
 FIRST_START_ARGUMENTS = ("apply", "--first-start", str(BACKUPS_PATH), "--by", "deployment")
+_KEEP_WITHOUT_SETTINGS = 14
+"""The exports of release 3.0 kept this many backups, and an upgrade must not delete them."""
 _SETTINGS = "settings.json.gz"
 _RENEWED = ".operator.crt"
 _SECRET_BYTES_MAX = 900_000
@@ -42,7 +44,8 @@ _SECRET_BYTES_MAX = 900_000
 
 def backup_arguments(config: ClusterConfig) -> list[str]:
     """Return the arguments of a deployment's scheduled backup, which goes where its recovery jobs look."""
-    return ["backup", "--into", str(BACKUPS_PATH), "--keep", str((config.backups or BackupsConfig()).keep)]
+    keep = (config.backups.keep or KEEP_DEFAULT) if config.backups else _KEEP_WITHOUT_SETTINGS
+    return ["backup", "--into", str(BACKUPS_PATH), "--keep", str(keep)]
 
 
 def operator_files(config: ClusterConfig, addresses: Mapping[str, str]) -> Files:

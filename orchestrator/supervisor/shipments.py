@@ -4,7 +4,7 @@ import json
 import shutil
 import time
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 
 from nodes.common.files import atomic_write
 from nodes.common.warning_codes import NodeWarning, WarningCode
@@ -31,6 +31,8 @@ class ShipmentRecord:
     """When the last run without any failure ended."""
     has_backup: bool = False
     backups_version: str = ""
+    backup_names: list[str] = field(default_factory=list)
+    """The contents of the last snapshot of the backups that restic has completed."""
     log_version: str = ""
     log_snapshot_s: float = 0.0
     pruned_s: float = 0.0
@@ -39,6 +41,11 @@ class ShipmentRecord:
     """When the last run found that the saved keys are out of date, if it did."""
     recovered_s: float = 0.0
     """When the cluster was recovered, if it has shipped no commit log since."""
+
+    def list_safe_backups(self, setting: str) -> set[str]:
+        """Return the backups that were shipped to ``setting``, unless a recovery might be unable to read them."""
+        is_doubtful = setting != self.setting or self.prune_error or self.unsaved_keys_s or self.recovered_s
+        return set() if is_doubtful else set(self.backup_names)
 
 
 def has_restic() -> bool:

@@ -143,7 +143,7 @@ def test_a_history_that_went_back_in_time_wins_and_displaces_no_snapshot_of_the_
     site.run("down")
     write_shipments(site.config.folder, replace(read_shipments(site.config.folder), pruned_s=1.0))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ship, "_POLICY", ["--keep-daily=1"])
+        patch.setattr(ship, "_POLICY", dict.fromkeys(ship._POLICY, ("--keep-daily=1",)))
         site.ship()
     assert before < set(site.open_repository().list_snapshots())
 
