@@ -110,6 +110,11 @@ def _find_mount_point(path: Path) -> Path:
     return next(filter(Path.is_mount, (path, *path.parents)))
 
 
-def _find_device(path: Path) -> int:
+def find_existing(path: Path) -> Path:
+    """Return ``path``, or else the directory below which it would be created."""
     path = path.resolve()
-    return next(filter(Path.exists, (path, *path.parents))).stat().st_dev
+    return next(filter(Path.exists, (path, *path.parents)))
+
+
+def _find_device(path: Path) -> int:
+    return find_existing(path).stat().st_dev

@@ -8,7 +8,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -36,6 +36,7 @@ from nodes.storage.errors import DatabaseError
 from orchestrator.admin import demo_passwords
 from orchestrator.admin.audit import find_unlisted_running, find_unlisted_stopped
 from orchestrator.admin.client import connect_gateway, load_operator_tls
+from orchestrator.admin.disk_forecast import forecast_disks
 from orchestrator.admin.disks import explain_misplaced_backups, is_beside_databases, read_backup_place
 from orchestrator.admin.drift import check_drift
 from orchestrator.admin.providers import declare_provider
@@ -62,6 +63,8 @@ from orchestrator.supervisor.shipments import has_restic
 DISK_FULL = 16 * 1024**2
 """The free disk space, in bytes, below which a node may soon be unable to commit."""
 _DISK_LOW = 1024**3
+_FULL_SOON_DAYS = 60
+_FORECAST_YEARS_MAX = 5
 _LEFTOVERS = ("*.before-recovery-*", "before-restore-*", "*.migrated", "replaced")
 """The names in state/ of what a recovery, or a restore or a migration of release 2.0, has replaced."""
 _EDITABLE_CLAIMS = ("preferred_username", "name", "nickname", "upn")
@@ -116,6 +119,7 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
         "users": _check_users,
         "certificates": _check_certificates,
         "confinement": _check_confinement,
+        "growth": _check_growth,
         "ports": _check_ports,
         "postgres": _check_programs,
         "nodes": _check_cluster,
@@ -211,6 +215,30 @@ def _check_backups(config: ClusterConfig) -> Iterator[CheckResult]:
     elif needs_backups and not config.offsite:
         advice = "set `backups.offsite` in cluster.yaml, as docs/how-to/off-site-backups.md describes"
         yield CheckResult("off site", "warn", "no backup or commit log is shipped to another site", advice)
+
+
+def _check_growth(config: ClusterConfig) -> Iterator[CheckResult]:
+    last, unknown = read_backup_place(config.folder), "cannot estimate when the disks will be full"
+    directory = config.backup_directory or (last.directory if last else config.folder.backups)
+    try:
+        disks = list(forecast_disks(config, directory))
+    except OSError as error:
+        yield CheckResult("growth", "warn", f"{unknown}: {error}", "repair or remount that disk")
+        return
+    advice = "enlarge that disk, or move something off it, as docs/how-to/sizing.md describes"
+    for path, uses, spare_bytes, days in disks:
+        name = f"the disk of {path} ({', '.join(uses)})"
+        if spare_bytes < 0:
+            detail = f"{name} lacks {format_size(-spare_bytes)} for the copies that are still to be made"
+            yield CheckResult("growth", "warn", detail, advice)
+        elif days is not None and days > 365 * _FORECAST_YEARS_MAX:
+            yield CheckResult("growth", "ok", f"{name} has room for more than {_FORECAST_YEARS_MAX} years")
+        elif days is not None:
+            detail = f"{name} will be full around {datetime.now(UTC) + timedelta(days):%Y-%m-%d}"
+            is_soon = days < _FULL_SOON_DAYS
+            yield CheckResult("growth", "warn", detail, advice) if is_soon else CheckResult("growth", "ok", detail)
+    if all(disk.days_left is None for disk in disks):
+        yield CheckResult("growth", "ok", f"{unknown}, until two backups a day apart show the growth")
 
 
 def _check_omissions(config: ClusterConfig) -> Iterator[CheckResult]:

@@ -13,6 +13,7 @@ from nodes.common.lock import file_lock
 from nodes.recovery.manifest import Backup, find_backups
 from nodes.recovery.options import RecoveryOptions
 from nodes.recovery.result import RecoveryResult
+from orchestrator.admin.disk_forecast import REHEARSAL_FACTOR
 from orchestrator.admin.disks import list_backup_directories
 from orchestrator.admin.doctor import DISK_FULL
 from orchestrator.backup.recover_cluster import rehearse
@@ -24,8 +25,6 @@ from orchestrator.pki.hmac_keys import require_backup_key
 from orchestrator.supervisor.checks import describe_failed_rehearsal, write_result
 
 _LOCK_TIMEOUT_S = 60.0
-_ROOM_FACTOR = 1.25
-"""The recovered databases also contain the records after the backup."""
 
 
 def is_scheduled(folder: ClusterFolder, options: RecoveryOptions) -> bool:
@@ -68,7 +67,7 @@ def _make_room(folder: ClusterFolder, backup: Backup) -> None:
     """Delete the files of a killed rehearsal, and refuse to fill the disk on which the nodes write."""
     for leftover in folder.rehearsal.glob("cluster-*"):
         shutil.rmtree(leftover)
-    needed = DISK_FULL + int(_ROOM_FACTOR * measure_databases(ClusterFolder(backup.path)))
+    needed = DISK_FULL + int(REHEARSAL_FACTOR * measure_databases(ClusterFolder(backup.path)))
     if shutil.disk_usage(folder.rehearsal).free < needed:
         raise CommandError(
             f"a rehearsal needs {format_size(needed)} in {folder.rehearsal}: free some space, or mount a larger"
