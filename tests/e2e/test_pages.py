@@ -1909,8 +1909,8 @@ def test_a_merchant_finds_her_own_sales_by_reference_or_by_the_name_that_she_is_
     spent = client.pay(f"{name}@HDFC", f"{anna}@HDFC", "1", "INR")
     unnamed = cluster.alice.pay("alice@ICICI", f"{name}@HDFC", "1", "INR")
 
-    def find(text):
-        page = stall.get("/account/takings/search", q=text)
+    def find(text, day=""):
+        page = stall.get("/account/takings/search", q=text, day=day)
         assert page.status == 200
         return [link.get("href").removeprefix("/payments/") for link in page.select(".found a")]
 
@@ -1925,6 +1925,8 @@ def test_a_merchant_finds_her_own_sales_by_reference_or_by_the_name_that_she_is_
         "Anna Sauer",
     ):
         assert find(text) == [paid.transaction_id], text
+    day = client.payment(paid.transaction_id).created_at.astimezone(ZoneInfo(cluster.config.time_zone)).date()
+    assert [find(reference, str(day + timedelta(days))) for days in (-1, 0, 1)] == [[], [paid.transaction_id], []]
     assert find("alice") == [unnamed.transaction_id]
     others = [short_reference(payment.transaction_id) for payment in (elsewhere, spent)]
     for text in ("Schmidt", "Anna Meier", "", ".", *others):
@@ -1936,11 +1938,13 @@ def test_a_search_that_was_cut_short_offers_to_continue(cluster, visit):
     def cut_short(response):
         response.Clear()
         response.next_page_token = token
+        response.searched_back_to.FromJsonString("2020-03-04T12:00:00Z")
 
     token = cluster.alice.pay("alice@ICICI", "shop@HDFC", "0.01", "INR").transaction_id
     with cluster.gateway.intercepting("payments.ListPayments", edit=cut_short):
-        page = visit("shop").get("/account/takings/search", q="Anna")
-    assert page.attribute("[rel=next]", "href") == f"/account/takings/search?q=Anna&after={token}"
+        page = visit("shop").get("/account/takings/search", q="Anna", day="2020-03-04")
+    assert page.attribute("[rel=next]", "href") == f"/account/takings/search?q=Anna&after={token}&day=2020-03-04"
+    assert "4 Mar 2020" in page.texts("#searched")[0]
 
 
 @pytest.mark.parametrize(("user", "path"), [("alice", "/account/api-keys"), ("dave", "/users/alice")])

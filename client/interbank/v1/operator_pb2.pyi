@@ -1131,8 +1131,13 @@ class SearchPaymentsResponse(google.protobuf.message.Message):
 
     PAYMENTS_FIELD_NUMBER: builtins.int
     NEXT_BEFORE_FIELD_NUMBER: builtins.int
+    SEARCHED_BACK_TO_US_FIELD_NUMBER: builtins.int
     next_before: builtins.int
     """The value to pass as `before` to request the next page. It is 0 if no older transaction can match."""
+    searched_back_to_us: builtins.int
+    """If `next_before` is set, the time of that decision, in microseconds since the Unix epoch. Older transactions
+    are left to the next page.
+    """
     @property
     def payments(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___FoundPayment]:
         """The matching transactions on this page, newest first."""
@@ -1142,8 +1147,9 @@ class SearchPaymentsResponse(google.protobuf.message.Message):
         *,
         payments: collections.abc.Iterable[Global___FoundPayment] | None = ...,
         next_before: builtins.int = ...,
+        searched_back_to_us: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_before", b"next_before", "payments", b"payments"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["next_before", b"next_before", "payments", b"payments", "searched_back_to_us", b"searched_back_to_us"]) -> None: ...
 
 Global___SearchPaymentsResponse: typing_extensions.TypeAlias = SearchPaymentsResponse
 

@@ -2038,18 +2038,23 @@ class ListPaymentsResponse(google.protobuf.message.Message):
 
     PAYMENTS_FIELD_NUMBER: builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    SEARCHED_BACK_TO_FIELD_NUMBER: builtins.int
     MERCHANT_NAMES_FIELD_NUMBER: builtins.int
     PERSON_NAMES_FIELD_NUMBER: builtins.int
     next_page_token: builtins.str
     """The value to pass as `page_token` to request the next page. It is empty on the last page.
 
     Normally, every page except the last is full. However, if the filter sets two or more of `counterparty`,
-    `end_to_end_id`, `request_id` and `mandate_id`, or if `sale_search` is set, each call examines at most 2,500
-    transactions. A page can then be short or empty even though more pages follow.
+    `end_to_end_id`, `request_id` and `mandate_id`, each call examines at most 2,500 transactions, and a
+    `sale_search` runs for a limited time. A page can then be short or empty even though more pages follow.
     """
     @property
     def payments(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Payment]:
         """The transactions on this page, newest first."""
+
+    @property
+    def searched_back_to(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """If a `sale_search` has a next page, the time of the oldest transaction that this page covers."""
 
     @property
     def merchant_names(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
@@ -2068,10 +2073,12 @@ class ListPaymentsResponse(google.protobuf.message.Message):
         *,
         payments: collections.abc.Iterable[Global___Payment] | None = ...,
         next_page_token: builtins.str = ...,
+        searched_back_to: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         merchant_names: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         person_names: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["merchant_names", b"merchant_names", "next_page_token", b"next_page_token", "payments", b"payments", "person_names", b"person_names"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["searched_back_to", b"searched_back_to"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["merchant_names", b"merchant_names", "next_page_token", b"next_page_token", "payments", b"payments", "person_names", b"person_names", "searched_back_to", b"searched_back_to"]) -> None: ...
 
 Global___ListPaymentsResponse: typing_extensions.TypeAlias = ListPaymentsResponse
 

@@ -2,8 +2,8 @@
 
 A list is read from the search index (`nodes.storage.search`). The index can filter by kind, outcome, time and one
 other condition. The service then applies all conditions to the decisions that the index returns. Only a list with
-two or more other conditions, or a search for a sale, can therefore examine many decisions that do not match. A
-page of such a list ends after `_EXAMINED_MAX` decisions have been examined, even if it is not full.
+two or more other conditions can therefore examine many decisions that do not match. A page of such a list ends
+after `_EXAMINED_MAX` decisions have been examined, even if it is not full. `sale_search` has its own limit.
 """
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
@@ -31,7 +31,7 @@ from nodes.gateway.batch import ReadState
 from nodes.gateway.codecs.checkout import parse_mandate_id
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.lookup import not_found, parse_id
-from nodes.gateway.queries.sale_search import choose_sales, restrict_to_sales
+from nodes.gateway.queries.sale_search import choose_sales, limit_scan, restrict_to_sales
 from nodes.gateway.queries.views import describe_payments, find_merchant_names, find_person_names
 from nodes.rpc.errors import RpcError, invalid_fields
 from nodes.storage.interface import GatewayStore
@@ -68,7 +68,7 @@ async def list_payments(
     if clause:
         query = replace(query, clauses=(clause,))
     if request.sale_search:
-        query = restrict_to_sales(query, request.sale_search)
+        query = await restrict_to_sales(engine, query, request.sale_search)
 
     async def choose(store: GatewayStore, read: Sequence[Decision]) -> list[Decision]:
         found = [decision for decision in read if matches(decision)]
@@ -87,8 +87,14 @@ async def list_payments(
             page.person_names.update(await find_person_names(store, found, user))
 
     conditions = where.counterparty, where.end_to_end_id, where.request_id, where.mandate_id
-    is_combined = sum(map(bool, conditions)) > 1 or bool(request.sale_search)
-    token = await read_page(engine, request, user, searching(query), choose, add, is_combined=is_combined)
+    is_combined = sum(map(bool, conditions)) > 1
+    should_stop = limit_scan(query) if request.sale_search else None
+    token = await read_page(
+        engine, request, user, searching(query), choose, add, is_combined=is_combined, should_stop=should_stop
+    )
+    if token and request.sale_search:
+        oldest = await engine.read(lambda state: _load_position(state.store, token, user))
+        page.searched_back_to.FromMicroseconds(oldest.decided_at_us)
     page.next_page_token = remember_filter(token, where)
     return page
 
@@ -107,12 +113,13 @@ async def read_page(  # noqa: PLR0913
     add: Callable[[GatewayStore, Sequence[Decision]], Awaitable[None]],
     *,
     is_combined: bool = False,
+    should_stop: Callable[[Sequence[Decision]], bool] | None = None,
 ) -> str:
     """Read one page of a list, and return the token of the next page, or an empty string after the last page.
 
     ``find`` searches for candidate decisions, ``choose`` keeps those that match, and ``add`` receives the page.
     Set ``is_combined`` if the list has conditions that ``find`` cannot apply. The page may then end before it is
-    full.
+    full. It also ends if ``should_stop``, which receives the matches after each step, returns True.
     """
     size, examined, token = page_size(request), 0, ""
     chosen: list[Decision] = []
@@ -133,6 +140,9 @@ async def read_page(  # noqa: PLR0913
             token = format_page_token(chosen[size - 1])
         elif rest and is_combined and examined == _EXAMINED_MAX:
             token = format_page_token(read[-1])
+        elif rest and should_stop and should_stop(chosen):
+            [oldest_examined] = await store.history_after(user, rest.start, 1)
+            token = format_page_token(oldest_examined)
         elif rest:
             return False
         await add(store, chosen[:size])
@@ -156,11 +166,13 @@ def format_page_token(decision: Decision) -> str:
 
 async def parse_page_token(store: GatewayStore, page_token: str, user: str) -> int:
     """Return the sequence number below which the page starts. Raises `RpcError`."""
-    if not page_token:
-        return _SEQUENCE_MAX
+    return (await _load_position(store, page_token, user)).sequence if page_token else _SEQUENCE_MAX
+
+
+async def _load_position(store: GatewayStore, page_token: str, user: str) -> Decision:
     key = parse_transaction_id(page_token.partition(_FILTER_MARK)[0])
     if key and (decision := (await store.load_decisions([key])).get(key)) and decision.is_visible_to(user):
-        return decision.sequence
+        return decision
     raise _invalid_token("page_token")
 
 

@@ -1,7 +1,7 @@
 """How staff recognize and find users. There is no index and no cache, in which an erased name could survive."""
 
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import NamedTuple
 
@@ -62,10 +62,23 @@ async def find_users(
 
     An empty text matches everybody. A search that runs out of time returns a short page.
     """
-    search, found = NameSearch(text) if text else None, list[User]()
-    stop_s, limit = time.monotonic() + deadlines.call_s / 2, _STEP_ROWS if search else size + 1
+    search = NameSearch(text)
+    matches = (lambda person: search.matches(*person)) if text else None
+    return await scan_users(engine, matches, size, deadlines.call_s / 2, (after, until))
+
+
+async def scan_users(
+    engine: PaymentEngine,
+    matches: Callable[[Person], bool] | None,
+    size: int,
+    for_s: float,
+    between: tuple[str, str] = ("", "~"),
+) -> tuple[list[User], str]:
+    """Like `find_users`, but for any condition, and with a time limit of ``for_s`` seconds."""
+    (after, until), found = between, list[User]()
+    stop_s, limit = time.monotonic() + for_s, _STEP_ROWS if matches else size + 1
     while True:
-        more, after = await engine.read(partial(_step, search, after, until, limit))
+        more, after = await engine.read(partial(_step, matches, after, until, limit))
         found += more
         if len(found) > size:
             return found[:size], found[size - 1].name
@@ -74,11 +87,11 @@ async def find_users(
 
 
 async def _step(
-    search: NameSearch | None, after: str, until: str, limit: int, state: ReadState
+    matches: Callable[[Person], bool] | None, after: str, until: str, limit: int, state: ReadState
 ) -> tuple[list[User], str]:
     users = await state.store.registry.read_users(after, limit, until)
     after = users[-1].name if len(users) == limit else ""
-    if search:
+    if matches:
         people = await _describe(state.store.registry, users)
-        users = [user for user in users if search.matches(*people[user.name])]
+        users = [user for user in users if matches(people[user.name])]
     return users, after

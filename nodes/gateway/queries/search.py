@@ -5,21 +5,20 @@ combined with a user or an end-to-end ID needs two. If both terms are common but
 cannot skip many decisions. Such a search therefore returns a cursor after `_STEPS_MAX` steps, even if its page is
 not full.
 
-A receipt's reference is the exception: it is computed for each decision that meets the other conditions, until the
-call's time is up. docs/decisions/0028-search-index.md explains why it is not a term.
+A receipt's reference is the exception: it is computed for each decision that meets the other conditions, for about
+`SCAN_S` seconds. docs/decisions/0028-search-index.md explains why it is not a term.
 """
 
 import time
 from functools import partial
 from itertools import count
 
-from interbank.deadlines import deadlines
-from interbank.names import format_transaction_id, is_bank_name, is_user_name
+from interbank.names import is_bank_name, is_user_name
 from interbank.sanitize import validate_memo
 from interbank.v1 import operator_pb2 as pb
 from nodes.core.kinds import LISTED
 from nodes.core.models import BY_OPERATOR, Decision, Outcome
-from nodes.core.short_references import parse_short_reference, short_reference
+from nodes.core.short_references import parse_short_reference
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.lookup import find_window, parse_id
@@ -29,9 +28,10 @@ from nodes.storage.origins import load_origins
 from nodes.storage.search import terms
 from nodes.storage.search.reader import Found, search
 
+SCAN_S = 0.4
+"""How long a call may scan for something that is not indexed. A person is waiting for the page."""
 _PAGE_DEFAULT, _PAGE_MAX = 50, 500
 _STEPS_MAX = 5
-_CANDIDATES_PER_STEP = 500
 _SEQUENCE_MAX = 2**63 - 1
 
 
@@ -48,7 +48,7 @@ async def search_payments(engine: PaymentEngine, request: pb.SearchPaymentsReque
         request.short_reference = parse_short_reference(request.short_reference)
         if not request.short_reference:
             raise invalid_fields(("short_reference", "must be the six digits on a receipt, such as 664-846"))
-    stop_s = time.monotonic() + deadlines.call_s / 2
+    stop_s = time.monotonic() + SCAN_S
     size = min(request.page_size or _PAGE_DEFAULT, _PAGE_MAX)
     window = await engine.query(lambda state: find_window(state, request.window)) if request.window else None
     query, found = _to_query(request), list[Decision]()
@@ -56,8 +56,7 @@ async def search_payments(engine: PaymentEngine, request: pb.SearchPaymentsReque
     rest = range(min(until, window.until), window.after, -1) if window else range(until, 0, -1)
     for step in count(1):
         # One more than a page shows whether there is another page.
-        limit = _CANDIDATES_PER_STEP if request.short_reference else size + 1 - len(found)
-        more, rest = await engine.read(partial(_step, request, query, rest, limit))
+        more, rest = await engine.read(partial(_step, request, query, rest, size + 1 - len(found)))
         found += more
         if request.short_reference and time.monotonic() >= stop_s:
             break
@@ -66,7 +65,14 @@ async def search_payments(engine: PaymentEngine, request: pb.SearchPaymentsReque
     before = rest.start + 1 if rest else 0
     response = pb.SearchPaymentsResponse(next_before=found[size - 1].sequence if len(found) > size else before)
     response.payments.extend(await engine.read(partial(_describe, found[:size])))
+    if response.next_before:
+        response.searched_back_to_us = await engine.read(partial(_read_time_us, response.next_before))
     return response
+
+
+async def _read_time_us(sequence: int, state: ReadState) -> int:
+    [decision] = await state.store.read_decisions(sequence - 1, sequence)
+    return decision.decided_at_us
 
 
 async def _describe(decisions: list[Decision], state: ReadState) -> list[pb.FoundPayment]:
@@ -103,6 +109,7 @@ def _to_query(request: pb.SearchPaymentsRequest) -> terms.Query:
         terms.categories_where(is_wanted),
         decided_from_us=request.decided_from_us or terms.TIME_MIN_US,
         decided_before_us=request.decided_before_us or terms.TIME_MAX_US,
+        short_reference=request.short_reference,
     )
 
 
@@ -119,6 +126,7 @@ async def _step(
     else:
         read, rest = await search(state.store, query, sequences, limit)
     matches = [decision for decision in read if decision.sequence in sequences and _matches(request, decision)]
+    matches = [decision for decision in matches if query.accepts_key(decision.transaction.key)]
     if request.end_to_end_id:
         origins = await load_origins(state.store, [decision.transaction for decision in matches])
         matches = [
@@ -133,11 +141,7 @@ def _matches(request: pb.SearchPaymentsRequest, decision: Decision) -> bool:
     transaction = decision.transaction
     accounts = (transaction.payer, transaction.payer_bank), (transaction.payee, transaction.payee_bank)
     return (
-        (
-            not request.short_reference
-            or request.short_reference == short_reference(format_transaction_id(*transaction.key))
-        )
-        and request.outcome in (0, decision.outcome)
+        request.outcome in (0, decision.outcome)
         and request.kind in (0, transaction.kind)
         and request.decided_from_us <= decision.decided_at_us
         and (not request.decided_before_us or decision.decided_at_us < request.decided_before_us)

@@ -22,6 +22,8 @@ _NODES_PER_READ_MAX = 64
 _STEP_COST_MAX = 1024
 """A step ends after about this many decisions that it has scanned, or a quarter as many nodes."""
 _NODE_COST = 4
+_KEYS_PER_COST = 4
+"""Checking the references of this many decisions costs about as much as scanning one decision."""
 
 _ListPositions = Callable[[Lookup], Iterable[list[int]]]
 """Returns the positions of each entry that a lookup selects."""
@@ -120,6 +122,7 @@ async def _scan(store: SearchableStore, query: Query, sequences: range, size: in
         rest = sequences[size:]
     kinds = {category.kind for category in query.categories}
     read = [decision for decision in read if decision.transaction.kind in kinds and decision.sequence in sequences]
+    read = [decision for decision in read if query.accepts_key(decision.transaction.key)]
     postings = list_postings(read, await load_origins(store, [decision.transaction for decision in read]))
 
     def list_positions(lookup: Lookup) -> Iterator[list[int]]:
@@ -150,11 +153,18 @@ class _Descent:
         step = self._sequences.step
         async with aclosing(self._walk_roots()) as walk:
             async for matches, following in walk:
-                found += matches
+                found += await self._check_references(matches)
                 rest = _from(self._sequences, found[limit] if found[limit:] else following)
                 if len(found) >= limit or self.cost >= cost_max:
                     break
         return Found((await self._tables.read_decisions(found[:limit]))[::step], rest)
+
+    async def _check_references(self, sequences: list[int]) -> list[int]:
+        if not (sequences and self._query.short_reference):
+            return sequences
+        self.cost += len(sequences) // _KEYS_PER_COST
+        keys = await self._tables.read_keys(sequences)
+        return [sequence for sequence in sequences if sequence in keys and self._query.accepts_key(keys[sequence])]
 
     async def _walk_roots(self) -> AsyncGenerator[tuple[list[int], int]]:
         """Yield matching sequences, each time with the first sequence that has not been examined."""

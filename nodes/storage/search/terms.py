@@ -17,9 +17,11 @@ from struct import Struct
 from typing import NamedTuple
 from zlib import crc32
 
+from interbank.names import format_transaction_id
 from nodes.core.kinds import HIDDEN
 from nodes.core.mandates import mandate_of
 from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Record, Transaction
+from nodes.core.short_references import short_reference
 
 Term = int | tuple[int | str | bytes, ...]
 """An amount, or a tuple that begins with one of the tags below."""
@@ -70,6 +72,12 @@ class Query(Record, frozen=True):
     """If it is set, only the decisions in the history of this user are selected."""
     decided_from_us: int = TIME_MIN_US
     decided_before_us: int = TIME_MAX_US
+    short_reference: str = ""
+    """The reference on a receipt. It is not a term, so it is computed for each decision that the rest selects."""
+
+    def accepts_key(self, key: IdempotencyKey) -> bool:
+        """Return whether the transaction with this key has the query's reference, if the query has one."""
+        return not self.short_reference or self.short_reference == short_reference(format_transaction_id(*key))
 
     def accepts(self, lookup: Lookup, shape: bytes) -> bool:
         """Return whether the query selects an index entry that has the lookup's term and this encoded shape."""
@@ -119,6 +127,11 @@ def by_payers(users: Iterable[str]) -> Clause:
 def by_payee(user: str) -> Clause:
     """Like `by_user`, but without the decisions in which the user is only the payer."""
     return (Lookup((_PAYEE, user)),)
+
+
+def by_payers_to(user: str, payers: Iterable[str]) -> Clause:
+    """Select the committed transactions from one of the ``payers`` to ``user``."""
+    return tuple(Lookup((_PARTIES, payer, user)) for payer in payers)
 
 
 def by_counterparty(user: str, other: str, other_bank: str) -> Clause:

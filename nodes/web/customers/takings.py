@@ -2,15 +2,18 @@
 
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
+from typing import Annotated
 from zoneinfo import ZoneInfo
 
-from fastapi import APIRouter, Request, Response
+from fastapi import APIRouter, Query, Request, Response
+from pydantic import BaseModel
 
 from interbank import InvalidArgument, OutcomeUnknown, ResourceExhausted, Unavailable
 from interbank.models import Page
 from interbank.v1.feed_pb2 import GetDailySalesRequest
 from interbank.v1.payment_pb2 import ListPaymentsRequest
 from nodes.common.clock import clock
+from nodes.web.customers.account import Day
 from nodes.web.customers.i18n import _
 from nodes.web.customers.pages import page
 from nodes.web.customers.problems import FormError, explain
@@ -20,8 +23,6 @@ from nodes.web.customers.state import Console, CurrentConsole
 _FIELD_FORMAT = "%Y-%m-%dT%H:%M"
 """The value of an ``<input type="datetime-local">``."""
 _NO_ANSWER = Unavailable, OutcomeUnknown, ResourceExhausted
-_SEARCH_CALLS_MAX = 4
-"""The number of empty pages after which the merchant is asked whether to search on."""
 
 router = APIRouter(prefix="/account/takings", dependencies=[requires_role_for("FeedService/GetDailySales")])
 
@@ -53,24 +54,39 @@ async def takings_today(request: Request, console: CurrentConsole, session: Curr
     return page(request, "account_sales.html.j2", totals=totals)
 
 
+class _Search(BaseModel):
+    """``day`` is in the cluster's time zone, and ``after`` continues an earlier search."""
+
+    q: str = ""
+    day: Day = None
+    after: str = ""
+
+
 @router.get("/search")
 async def find_sale(
-    request: Request, console: CurrentConsole, session: CurrentSession, q: str = "", after: str = ""
+    request: Request, console: CurrentConsole, session: CurrentSession, search: Annotated[_Search, Query()]
 ) -> Response:
-    """Show the newest sales with a reference or a payer's name. ``after`` continues an earlier search."""
-    if not (text := q.strip()):
-        return page(request, "takings_search.html.j2", text="")
+    """Show the newest sales with a reference or a payer's name."""
+    text, day, after = search.q.strip(), search.day, search.after
+    if not text:
+        return page(request, "takings_search.html.j2", text="", day=day)
     query = ListPaymentsRequest(
         sale_search=text, page_token=after, include_merchant_names=True, include_person_names=True
     )
-    for _call in range(_SEARCH_CALLS_MAX):
-        found = await session.call(console, lambda gateway: gateway.payments.ListPayments, query)
-        if found.payments or not found.next_page_token:
-            break
-        query.page_token = found.next_page_token
-    names = {**found.merchant_names, **found.person_names}
+    if day:
+        midnight = datetime.combine(day, time(), ZoneInfo(console.config.time_zone))
+        query.filter.decided_from.FromDatetime(midnight)
+        query.filter.decided_before.FromDatetime(midnight + timedelta(days=1))
+    found = await session.call(console, lambda gateway: gateway.payments.ListPayments, query)
     return page(
-        request, "takings_search.html.j2", text=text, after=after, found=Page.from_proto(found), names=names
+        request,
+        "takings_search.html.j2",
+        text=text,
+        day=day,
+        after=after,
+        found=Page.from_proto(found),
+        names={**found.merchant_names, **found.person_names},
+        back_to=found.searched_back_to if found.HasField("searched_back_to") else None,
     )
 
 

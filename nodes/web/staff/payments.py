@@ -1,7 +1,7 @@
 """The Payments screen, on which operators and auditors search all payments and export the results."""
 
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from typing import Annotated, Any, Literal
 from urllib.parse import urlencode
 from zoneinfo import ZoneInfo
@@ -197,8 +197,9 @@ async def _search(
     pages = [
         await session.call(console, lambda gateway: gateway.operator.SearchPayments, each) for each in requests
     ]
-    next_before = max((each.next_before for each in pages), default=0)
+    next_before, back_to_us = max(((each.next_before, each.searched_back_to_us) for each in pages), default=(0, 0))
+    back_to = datetime.fromtimestamp(back_to_us // 1_000_000, UTC) if back_to_us else None
     found = {it.sequence: it for each in pages for it in each.payments}
     # A match by key is shown at once, and again in its place if that is on a later page.
     rows = [found[sequence] for sequence in sorted(found, reverse=True)]
-    return {"search": search, "rows": rows, "next_before": next_before, **NAMES}
+    return {"search": search, "rows": rows, "next_before": next_before, "back_to": back_to, **NAMES}

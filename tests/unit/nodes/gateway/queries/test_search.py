@@ -2,7 +2,6 @@
 
 import pytest
 
-from interbank.deadlines import deadlines
 from interbank.names import format_transaction_id
 from interbank.v1 import operator_pb2 as pb
 from nodes.core.models import Kind, Outcome, Reason, Transaction
@@ -122,8 +121,9 @@ async def test_a_reference_finds_every_payment_that_shares_it_even_across_calls(
     assert await read_pages(service, short_reference=reference.replace("-", "")) == [[19, 17]]
     assert await read_pages(service, short_reference=reference, page_size=1) == [[19], [17]]
     assert await read_pages(service, short_reference=reference, amount_minor=7) == [[17]]
-    monkeypatch.setattr(deadlines, "call_s", 0)
-    monkeypatch.setattr("nodes.gateway.queries.search._CANDIDATES_PER_STEP", 2)
+    monkeypatch.setattr("nodes.gateway.queries.search.SCAN_S", 0)
+    for name in ("_SCAN_ROWS", "_STEP_COST_MAX"):
+        monkeypatch.setattr(f"nodes.storage.search.reader.{name}", 2)
     assert (await read_pages(service, short_reference=reference))[:3] == [[19], [17], []]
     with pytest.raises(RpcError):
         await read_pages(service, short_reference="12345")

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from itertools import chain, combinations
 from random import Random
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -20,7 +20,7 @@ from nodes.core.mandates import format_mandate_id
 from nodes.core.models import BY_OPERATOR, Kind, Outcome
 from nodes.core.short_references import short_reference
 from nodes.gateway.codecs.payments import timestamp_to_proto
-from nodes.gateway.queries import history, sales
+from nodes.gateway.queries import history, sale_search, sales
 from nodes.gateway.queries.search import search_payments
 from nodes.gateway.queries.views import describe_payments, describe_requests
 from nodes.gateway.services import checkout, feed
@@ -382,20 +382,61 @@ async def test_the_cache_of_periods_is_bounded_by_the_number_of_their_tills(gate
     assert 10 < sum(len(tally.takings) for tally in daily._tallies.values()) <= 100
 
 
-async def test_a_search_for_a_sale_examines_a_limited_number_and_continues_to_the_oldest(gateway, monkeypatch):
+@pytest.fixture
+async def shop_sales(gateway, monkeypatch):
+    """Return the shop's sales by ID, newest first. A scan examines only a few of them in each call."""
     monkeypatch.setattr(tree, "FANOUT", 4)
-    monkeypatch.setattr(history, "_EXAMINED_MAX", 25)
-    await gateway.write(random_log(3, 700))
-    received = (it.transaction for it in gateway.log if it.is_committed and it.transaction.payee == SHOP)
-    oldest = format_transaction_id(
-        *next(it for it in received if it.kind is Kind.PAYMENT and it.payer != SHOP).key
-    )
-    request, pages = payment_pb2.ListPaymentsRequest(sale_search=short_reference(oldest)), []
+    monkeypatch.setattr(reader, "_STEP_COST_MAX", 80)
+    monkeypatch.setattr(sale_search, "SCAN_S", 0)
+    monkeypatch.setattr("nodes.gateway.queries.search.SCAN_S", 0)
+    await gateway.write(random_log(3, 1400))
+    return {
+        format_transaction_id(*it.transaction.key): it
+        for it in reversed(gateway.log)
+        if it.is_committed
+        and it.transaction.payee == SHOP != it.transaction.payer
+        and it.transaction.kind in REFUNDABLE | {Kind.AUTHORIZATION}
+    }
+
+
+async def find_sales(gateway, text, **where):
+    """Return the IDs on each page. Every page but the last must say how far back it looked."""
+    request, pages = payment_pb2.ListPaymentsRequest(sale_search=text, filter=where), []
+    times_us = {history.format_page_token(it): it.decided_at_us for it in gateway.log} | {"": 0}
     while request.page_token or not pages:
         page = await history.list_payments(gateway, request, SHOP)
         pages.append([payment.transaction_id for payment in page.payments])
         request.page_token = page.next_page_token
-    assert (pages[:2], list(chain(*pages))) == ([[], []], [oldest])
+        assert page.searched_back_to.ToMicroseconds() == times_us[history.without_filter(page.next_page_token)]
+    return pages
+
+
+async def test_a_search_for_a_sale_examines_a_limited_number_and_skips_none(gateway, shop_sales):
+    for sale in list(shop_sales)[::-5][::-1]:
+        pages = await find_sales(gateway, short_reference(sale))
+        assert list(chain(*pages)) == [sale]
+    assert pages[:2] == [[], []]
+
+
+async def test_an_old_receipt_is_on_the_first_page_only_if_its_date_is_given(gateway, shop_sales):
+    sale, decision = shop_sales.popitem()
+    reference, end_us = short_reference(sale), decision.decided_at_us + 1
+    assert (await find_sales(gateway, reference, decided_before=timestamp_to_proto(end_us)))[0] == [sale]
+    request = operator_pb2.SearchPaymentsRequest(short_reference=reference, page_size=5)
+    page = await search_payments(gateway, request)
+    assert (page.payments, page.searched_back_to_us) == ([], gateway.log[page.next_before - 1].decided_at_us)
+    request.decided_before_us = end_us
+    assert [it.sequence for it in (await search_payments(gateway, request)).payments] == [decision.sequence]
+
+
+@pytest.mark.parametrize("is_resolved", [True, False])
+async def test_a_name_needs_a_scan_only_if_it_cannot_be_resolved(gateway, shop_sales, monkeypatch, is_resolved):
+    if not is_resolved:
+        monkeypatch.setattr(sale_search, "scan_users", AsyncMock(return_value=([], "more")))
+    payer = next(iter(shop_sales.values())).transaction.payer
+    expected = [sale for sale, it in shop_sales.items() if it.transaction.payer == payer]
+    assert list(chain(*await find_sales(gateway, payer))) == expected
+    assert (await find_sales(gateway, "nobody") == [[]]) == is_resolved
 
 
 async def audit_errors(gateway):
