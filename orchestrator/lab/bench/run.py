@@ -167,7 +167,15 @@ def make_checkout_loads(customers: int, *, uses_passkeys: bool = False) -> list[
     """Return the loads that consist of whole checkouts. ``customers`` is the size of a crowd."""
     usual = CheckoutStyle(uses_passkeys=uses_passkeys)
     return [
-        BenchLoad(name, CallStyle.UNARY, callers=count, payers=count, payees=0, checkout=style)
+        BenchLoad(
+            name,
+            CallStyle.UNARY,
+            callers=count,
+            banks=1 if style.is_at_stall else 2,  # A member of a closed loop has one account.
+            payers=count,
+            payees=0,
+            checkout=style,
+        )
         for name, count, style in (
             ("checkout", _SHOPPERS, usual),
             ("stall", _SHOPPERS, CheckoutStyle(uses_passkeys=True, is_at_stall=True)),
