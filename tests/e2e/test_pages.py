@@ -1252,6 +1252,36 @@ def test_one_prompt_opens_the_wallet_but_its_lax_cookie_stays_restricted_and_a_l
     wait_until(lambda: not is_logged_in(copy), "the end of the wallet's session")
 
 
+def buy_at_stall(cluster, device, amount, link=""):
+    action = f"{link or f'/pay/shop@HDFC~{uuid4()}'}/passkey"
+    return pay_with_one_prompt(Form(Visitor(cluster.url), action, {"amount": amount}), device)
+
+
+def test_one_prompt_pays_from_the_only_account_without_reading_the_checkout_and_only_once(cluster, newcomer):
+    device = give_passkey(cluster, newcomer)
+    with cluster.gateway.intercepting("checkout.GetOwnCheckout") as reads:
+        receipt = buy_at_stall(cluster, device, "2")
+    assert (reads, receipt.texts(".balance"), "Example Shop" in receipt.texts("dd")) == ([], ["₹98.00"], True)
+    for amount in ("2", "3"):
+        again = buy_at_stall(cluster, device, amount, receipt.attribute("main", "data-url"))
+        assert (state(again), again.texts("dd")) == ("receipt", receipt.texts("dd"))
+    assert buy_at_stall(cluster, device, "2").select("[name=duplicate_id]")
+    with cluster.gateway.intercepting("checkout.Approve", edit=lambda response: response.ClearField("checkout")):
+        assert "Example Shop" in buy_at_stall(cluster, device, "4").texts("dd"), "a gateway of release 3.0"
+
+
+def test_one_prompt_explains_why_the_only_account_cannot_pay(cluster, newcomer):
+    device = give_passkey(cluster, newcomer)
+    pages = [buy_at_stall(cluster, device, "101")]
+    with cluster.gateway.intercepting("checkout.Approve", error=NotStarted("ICICI is unavailable")):
+        pages.append(buy_at_stall(cluster, device, "1"))
+    cluster.run("account", "freeze", f"{newcomer}@ICICI", "--reason", "lost phone")
+    pages.append(buy_at_stall(cluster, device, "1"))
+    assert [(state(page), "Example Shop" in page.text) for page in pages] == [("form", True)] * 3
+    assert len({page.texts(".notice")[0] for page in pages}) == 3
+    assert balance(cluster, f"{newcomer}@ICICI") == 10_000
+
+
 def test_one_prompt_asks_for_the_balances_of_several_accounts_only_once(cluster, trader):
     form = scan(Visitor(cluster.url), "/to/shop@HDFC").form("/passkey", amount="2")
     device = give_passkey(cluster, trader[0])

@@ -1190,6 +1190,7 @@ class ApproveResponse(google.protobuf.message.Message):
     PAYMENT_FIELD_NUMBER: builtins.int
     REPLAYED_FIELD_NUMBER: builtins.int
     DUPLICATE_FIELD_NUMBER: builtins.int
+    CHECKOUT_FIELD_NUMBER: builtins.int
     replayed: builtins.bool
     """True if an earlier attempt with the same `payment_id` had already recorded this outcome, so this call changed
     nothing. Do not use this flag to count transactions: if two attempts wait for the outcome at the same time, it
@@ -1209,15 +1210,20 @@ class ApproveResponse(google.protobuf.message.Message):
         call with its `payment_id` in `DirectTransfer.duplicate_id`.
         """
 
+    @property
+    def checkout(self) -> Global___Checkout:
+        """For a transfer that has a `payment`, what `GetCheckout` returns, so that a receipt needs no other call."""
+
     def __init__(
         self,
         *,
         payment: interbank.v1.payment_pb2.Payment | None = ...,
         replayed: builtins.bool = ...,
         duplicate: interbank.v1.payment_pb2.Payment | None = ...,
+        checkout: Global___Checkout | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["duplicate", b"duplicate", "payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["duplicate", b"duplicate", "payment", b"payment", "replayed", b"replayed"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["checkout", b"checkout", "duplicate", b"duplicate", "payment", b"payment"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["checkout", b"checkout", "duplicate", b"duplicate", "payment", b"payment", "replayed", b"replayed"]) -> None: ...
 
 Global___ApproveResponse: typing_extensions.TypeAlias = ApproveResponse
 

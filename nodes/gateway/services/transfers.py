@@ -64,13 +64,16 @@ class Transfers:
             raise PermissionDenied(f"{user} may not pay from {request.payer_account}")
         async with self._locks.setdefault((user, payment.payee), asyncio.Lock()):
             # A decline reveals whether the account exists, so a payment must not evade the limit on lookups.
-            if not (await self.describe_own(transfer)).HasField("payment"):
+            view = await self.describe_own(transfer)
+            if not view.HasField("payment"):
                 duplicate = await self._find_duplicate(payment)
                 if duplicate and duplicate.payment_id != transfer.duplicate_id:
                     return pb.ApproveResponse(duplicate=duplicate)
             self._access.authenticator.require_current(current_caller())
             answer = await self._submitter.submit(payment, purchase=digest_purchase(request))
-        return pb.ApproveResponse(payment=payment_to_proto(answer.decision, user), replayed=answer.replayed)
+        return pb.ApproveResponse(
+            payment=payment_to_proto(answer.decision, user), replayed=answer.replayed, checkout=view.checkout
+        )
 
     async def _read_checkout(self, payee: tuple[str, str], state: GatewayState) -> pb.Checkout:
         owner = await self._access.registry.load_enabled(payee[0], state)

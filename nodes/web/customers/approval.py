@@ -241,7 +241,7 @@ async def log_in_and_approve(
     if len(done.accounts) == 1:  # There is nothing to choose, so no bank is asked for a balance.
         order.payer_account = done.accounts[0]
     try:
-        response = await _show_to_customer(request, console, session, link, order)
+        response = await _show_to_customer(request, console, session, link, order, is_signed=True)
     except ClientError as error:  # The browser needs the session in order to learn the outcome.
         response = await respond_with_error(request, error)
     for cookie in login.headers.getlist("set-cookie"):
@@ -337,11 +337,25 @@ def _to_order(link: Link, session: Session, attempt: attempts.Attempt) -> pb.App
 
 
 async def _show_to_customer(
-    request: Request, console: Console, session: Session, link: Link, order: pb.ApproveRequest | None
+    request: Request,
+    console: Console,
+    session: Session,
+    link: Link,
+    order: pb.ApproveRequest | None,
+    *,
+    is_signed: bool = False,
 ) -> Response:
-    """Send ``order`` if the payment can still be approved, and show the state that results."""
+    """Send ``order`` if the payment can still be approved, and show the state that results.
+
+    ``is_signed`` means that the login has confirmed the order, so that sending it cannot cause a needless prompt.
+    """
     async with wait_in(_payers, session.user):
-        view, answer, funds = await _read_view(console, session, link), Answer(Result.NOT_SENT), None
+        answer, funds = Answer(Result.NOT_SENT), None
+        if order and is_signed and link.is_transfer and order.payer_account not in ("", link.payee):
+            # The gateway checks a transfer when it is approved, and its response names the merchant.
+            view = pb.GetOwnCheckoutResponse(checkout=pb.Checkout(status=_OPEN))
+        else:
+            view = await _read_view(console, session, link)
         if order and not order.payer_account:
             funds = await _read_funds(console, session)
             amount_minor = order.transfer.amount_minor or view.checkout.amount_minor
@@ -477,7 +491,9 @@ async def _send(
         return Answer(_classify(error, order))
     if response.payment.outcome != payment_pb2.OUTCOME_COMMITTED:
         return Answer(Result.DECLINED, PaymentView.from_proto(response.payment).reason)
-    if not (response.replayed or view.checkout.is_manual_capture):  # The response omits refunds and captures.
+    view.checkout.MergeFrom(response.checkout)
+    # The response omits refunds and captures, and a gateway of release 3.0 omits the checkout.
+    if view.checkout.payee_account and not (response.replayed or view.checkout.is_manual_capture):
         view.payment.CopyFrom(response.payment)
     return Answer(Result.COMMITTED)
 
