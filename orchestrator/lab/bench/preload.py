@@ -5,14 +5,16 @@ are processed by the banks' rules, as in a recovery, and are written through the
 therefore pass an audit, and contain the small chain entries, peer checkpoints and settlement windows of a real
 cluster. The only difference is that the database transactions are much larger, for speed.
 
-The first customer in users.json acts as the merchant. Each customer uses only one of their accounts.
+The first customer in users.json acts as the merchant. Each customer uses only one of their accounts. With
+``--closed-loop``, the users and their history come from `orchestrator.lab.bench.campus` instead.
 """
 
 import asyncio
 import random
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, closing
+from functools import partial
 from hashlib import sha256
 from itertools import chain, product
 from pathlib import Path
@@ -27,12 +29,13 @@ from nodes.common.errors import CommandError, ConfigError
 from nodes.common.process import exit_with_parent
 from nodes.common.progress import Progress
 from nodes.core.hash_chain import HashChain
-from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
+from nodes.core.models import BY_GATEWAY, Decision, Kind, Outcome, Reason, Transaction
 from nodes.core.process_names import GATEWAY
-from nodes.core.registry import DeclaredUser, RegistryChange, User, UserAccount
+from nodes.core.registry import DeclaredUser, RegistryChange, StoredPassword, User, UserAccount
 from nodes.core.replay import RecoveryError, replay
 from nodes.core.roles import Role
 from nodes.core.settlement import Window
+from nodes.gateway.actions.window_schedule import Schedule
 from nodes.gateway.batch import GatewayState, begin_epoch
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.gateway.logs.transaction_log import TransactionLog
@@ -41,11 +44,12 @@ from nodes.storage import database_at
 from nodes.storage.copy import pages
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import GatewayStore
-from nodes.storage.registry_change import store_registry_change
+from nodes.storage.registry_change import changed_display_names, store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_users
+from orchestrator.lab.bench import campus
 from orchestrator.lab.bench.history import DAY_US, DURATION_US, NEEDLES_US, OLD_PAYMENTS_MAX, Batch, History
 from orchestrator.pki.hmac_keys import require_hmac_key
 from orchestrator.supervisor import postgres
@@ -65,13 +69,27 @@ class _Writer:
         self._decisions: list[Decision] = []
         self._windows: list[Window] = []
 
-    async def write(self, batches: Iterable[Batch], progress: Progress, first_us: int) -> None:
-        """Decide and commit ``batches``. ``progress`` counts the microseconds since ``first_us``."""
+    async def write(
+        self,
+        batches: Iterable[Batch],
+        progress: Progress,
+        first_us: int,
+        next_close_us: Callable[[int], int] | None,
+    ) -> None:
+        """Decide and commit ``batches``. ``progress`` counts the microseconds since ``first_us``.
+
+        With ``next_close_us``, the windows close on that schedule, instead of being settled every day.
+        """
         windows, totals = self._gateway.windows, self._gateway.coordinator.totals
         window, reported_us = windows.current(totals), first_us
+        close_us = next_close_us(window.opened_at_us or first_us) if next_close_us else 0
         for batch in batches:
             is_full = totals.sequence - window.after >= _WINDOW_SIZE_MIN
-            if is_full and batch.at_us - window.opened_at_us >= DAY_US:
+            if next_close_us:
+                if batch.at_us >= close_us:
+                    self._close(close_us, BY_GATEWAY)
+                    close_us = next_close_us(batch.at_us)
+            elif is_full and batch.at_us - window.opened_at_us >= DAY_US:
                 await self._settle(batch.at_us)
                 window = windows.current(totals)
             await self._decide(batch)
@@ -111,14 +129,17 @@ class _Writer:
 
     async def _settle(self, at_us: int) -> None:
         """Close the open window, and settle its debts."""
-        current = self._gateway.windows.current(self._gateway.coordinator.totals)
-        window = self._record(replace(current, closed_at_us=at_us, closed_by=_OPERATOR), at_us)
+        window = self._close(at_us, _OPERATOR)
         settlements = [
             debt.settlement(sha256(repr(debt).encode()).digest()[:16], _OPERATOR, "") for debt in window.debts()
         ]
         if settlements:
             await self._decide(Batch(at_us, [(settlement, Reason.NONE) for settlement in settlements]))
         self._record(replace(window, settled_at_us=at_us, settled_by=_OPERATOR), at_us)
+
+    def _close(self, at_us: int, actor: str) -> Window:
+        current = self._gateway.windows.current(self._gateway.coordinator.totals)
+        return self._record(replace(current, closed_at_us=at_us, closed_by=actor), at_us)
 
     def _record(self, window: Window, at_us: int) -> Window:
         self._gateway.chain.append([], at_us, [window.action])
@@ -183,6 +204,39 @@ async def _plan(
     )
 
 
+async def _plan_closed_loop(
+    config: ClusterConfig, gateway: GatewayState, bank: BankState, payments: int, now_us: int
+) -> tuple[int, Iterator[Batch]]:
+    """Do the same as `_plan` for a closed loop. For a new history, also add its users to the registry."""
+    store, first_us = gateway.store, now_us - campus.duration_us(payments)
+    password_hash = read_users(config)[0].password_hash
+    users = list(campus.users(password_hash, first_us))
+    if last_sequence := gateway.chain.head.last_sequence:
+        [newest] = await store.read_decisions(last_sequence - 1, last_sequence)
+        accounts = await bank.store.load_accounts([user.name for user in users])
+        history = campus.Campus(config.currency, {it.name: it.posted for it in accounts}, last_sequence)
+        return newest.decided_at_us, history.batches(payments, newest.decided_at_us, now_us, _monthly(config))
+    for page in pages(users):
+        passwords = {user.name: StoredPassword(password_hash) for user in page}
+        change = RegistryChange(0, _OPERATOR, "members", first_us)
+        await store_registry_change(store, gateway.chain, change, page, passwords)
+    names = campus.display_names()
+    rows = await changed_display_names(store, names, first_us, {user: f"{user}@campus.example" for user in names})
+    opened = [(user.name, campus.BANK) for user in users]
+    await store.commit(GatewayChanges(registry=RegistryWrites(opened=opened, display_names=rows)))
+    holders = [DeclaredUser(user.name, user.role, "", {campus.BANK: 0}) for user in users]
+    history = campus.Campus(config.currency, {}, 0)
+    return first_us, chain(
+        _openings(holders, config.currency, first_us),
+        history.needle(first_us),
+        history.batches(payments, first_us, now_us, _monthly(config)),
+    )
+
+
+def _monthly(config: ClusterConfig) -> Callable[[int], int]:
+    return partial(Schedule(close_every="month").next_close_us, time_zone=parse_time_zone(config.time_zone))
+
+
 async def _list_payees(store: GatewayStore, names: Iterable[str], banks: Sequence[str], at_us: int) -> None:
     """Add users without credentials to the registry, for accounts that all ``banks`` have already opened."""
     hash_chain, accounts = HashChain(await store.chain_head()), tuple(map(UserAccount, banks))
@@ -192,7 +246,7 @@ async def _list_payees(store: GatewayStore, names: Iterable[str], banks: Sequenc
         await store.commit(GatewayChanges(registry=RegistryWrites(opened=list(product(page, banks)))))
 
 
-async def _preload(config: ClusterConfig, payees: int, payments: int) -> None:
+async def _preload(config: ClusterConfig, payees: int, payments: int, *, is_closed_loop: bool) -> None:
     now_us = time.time_ns() // 1000
     empty = OpeningAccounts(config.currency, {f"payee-{number}": 0 for number in range(payees)})
     async with AsyncExitStack() as files:
@@ -202,7 +256,9 @@ async def _preload(config: ClusterConfig, payees: int, payments: int) -> None:
             banks[name] = await load_state(name, store)
             await open_all_accounts(banks[name], empty, now_us - DURATION_US)
         customers = [user for user in read_users(config) if user.accounts]
-        if payments and len(customers) < 3:
+        if is_closed_loop and not (campus.BANK in banks and read_users(config)):
+            raise CommandError(f"a closed loop needs the bank {campus.BANK}, and a user in {config.users}")
+        if payments and not is_closed_loop and len(customers) < 3:
             raise CommandError(f"{config.users} needs a merchant and two more customers with accounts")
         gateway = await files.enter_async_context(await database_at(config.database(GATEWAY)).open_gateway())
         key = require_hmac_key(config.folder, config.folder.commit_log_key)
@@ -215,10 +271,14 @@ async def _preload(config: ClusterConfig, payees: int, payments: int) -> None:
         log_file = config.folder.transaction_log(config.members_of(GATEWAY)[0].name)
         log = files.enter_context(closing(TransactionLog(log_file)))
         await log.open(gateway)
-        writer = _Writer(await begin_epoch(gateway, parse_time_zone(config.time_zone), timeout_ms=0), banks, log)
-        first_us, batches = await _plan(gateway, customers, config.currency, payments, now_us)
+        state = await begin_epoch(gateway, parse_time_zone(config.time_zone), timeout_ms=0)
+        if is_closed_loop:
+            first_us, batches = await _plan_closed_loop(config, state, banks[campus.BANK], payments, now_us)
+        else:
+            first_us, batches = await _plan(gateway, customers, config.currency, payments, now_us)
         with Progress(f"writing {payments:,} payments", now_us - first_us) as progress:
-            await writer.write(batches, progress, first_us)
+            schedule = _monthly(config) if is_closed_loop else None
+            await _Writer(state, banks, log).write(batches, progress, first_us, schedule)
 
 
 @click.command()
@@ -243,12 +303,19 @@ async def _preload(config: ClusterConfig, payees: int, payments: int) -> None:
     " default, none are opened.",
 )
 @click.option(
+    "--closed-loop",
+    "is_closed_loop",
+    is_flag=True,
+    help="Write the history of a campus instead of a shop. Its members and stalls get the password of the first"
+    " user in users.json.",
+)
+@click.option(
     "--lifeline-fd",
     type=int,
     help="The file descriptor of a pipe inherited from the parent process. This program exits when the pipe is"
     " closed, so that it does not outlive its parent.",
 )
-def main(path: Path, payments: int, payees: int, lifeline_fd: int | None) -> None:
+def main(path: Path, payments: int, payees: int, lifeline_fd: int | None, *, is_closed_loop: bool) -> None:
     """Add a synthetic history of payments to a stopped cluster, for use in benchmarks.
 
     Never run this program on a cluster that has real accounts.
@@ -259,7 +326,7 @@ def main(path: Path, payments: int, payees: int, lifeline_fd: int | None) -> Non
         for folder in (config.folder.state, config.folder.logs):
             folder.mkdir(mode=0o700, exist_ok=True)
         with postgres.running(config):
-            asyncio.run(_preload(config, payees, payments))
+            asyncio.run(_preload(config, payees, payments, is_closed_loop=is_closed_loop))
     except (CommandError, ConfigError, RecoveryError) as error:
         raise click.ClickException(str(error)) from error
 

@@ -27,6 +27,9 @@ class Figure(NamedTuple):
     at_most: float | None = None
     at_least: float | None = None
 
+    def __str__(self) -> str:
+        return f"{self.title} at {self.payments:,} payments: {format_number(self.value)}. {self.note}".rstrip()
+
     @property
     def verdict(self) -> str:
         """The target and whether it is met, or an empty string if there is no target."""

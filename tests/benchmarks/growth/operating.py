@@ -44,7 +44,7 @@ TRANSACTION_LOG_DISK = "Transaction log (transactions.json)"
 BACKUP_DISK = "Backup"
 """What takes disk space. The figure of each has the title that `disk_title` returns."""
 
-_MEMORY_TARGET_MB, _INCREMENT_TARGET, _BASELINE_TARGET = 400, 0.1, 1
+MEMORY_TARGET_MB, _INCREMENT_TARGET, _BASELINE_TARGET = 400, 0.1, 1
 _RECOVER = "recover", "--yes"
 _AUDITED_PAYMENTS = 2000
 
@@ -62,7 +62,7 @@ def disk_title(files: str) -> str:
 def cost_figures(operation: str, history: History, cost: Cost, note: str = "") -> Iterator[Figure]:
     """Yield the duration and the peak memory of an operation."""
     yield Figure(duration_title(operation), history.payments, cost.duration_s)
-    yield Figure(f"{operation}: peak memory (MB)", history.payments, cost.peak_mb, note, at_most=_MEMORY_TARGET_MB)
+    yield Figure(f"{operation}: peak memory (MB)", history.payments, cost.peak_mb, note, at_most=MEMORY_TARGET_MB)
 
 
 def _require_history(shop: Shop, balance_minor: int) -> None:
@@ -176,7 +176,7 @@ def measure_backup(history: History, _: Settings) -> Iterator[Figure]:
         yield from cost_figures(BACKUP, history, *_run_online(shop, "backup", first, "--from-scratch"))
         yield Figure(disk_title(BACKUP_DISK), history.payments, _folder_size(Path(first)) / history.payments)
         _add_one_percent(shop, history)
-        yield from cost_figures(NEXT_BACKUP, history, run_command(shop, "backup", second, "--previous", first))
+        yield from cost_figures(NEXT_BACKUP, history, *_run_online(shop, "backup", second, "--previous", first))
         shutil.rmtree(second)
         weekly = _run_online(shop, "backup", second, "--previous", first, "--full-audit")
         yield from cost_figures(WEEKLY_BACKUP, history, *weekly)
@@ -186,9 +186,10 @@ def measure_backup(history: History, _: Settings) -> Iterator[Figure]:
         yield from cost_figures(RECOVER, history, run_command(shop, *_RECOVER, "--backup", first))
         _require_history(shop, balance_minor)
         yield from cost_figures(REHEARSAL, history, run_command(shop, *_RECOVER, "--backup", first, "--rehearse"))
-        shop.down()
-        yield from cost_figures(RESTORE, history, run_command(shop, "restore", first, "--yes"))
-        _require_history(shop, history.balance_minor)
+        if not shop.is_closed_loop:
+            shop.down()
+            yield from cost_figures(RESTORE, history, run_command(shop, "restore", first, "--yes"))
+            _require_history(shop, history.balance_minor)
 
 
 # -- recovery and migration -----------------------------------------------------------
