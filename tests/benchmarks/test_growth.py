@@ -32,15 +32,8 @@ def test_a_failed_section_loses_no_figure_and_a_later_run_finds_them_all(tmp_pat
     assert growth.Results(tmp_path / "figures.json").figures(sections) == FIGURES
 
 
-def test_a_ratio_needs_both_durations_at_one_size_and_is_published_apart_from_the_other_tables():
-    durations = [
-        (operating.RECOVER, 1000, 1),
-        (operating.RECOVER, 5000, 8),
-        (operating.BASELINE_RECOVERY, 5000, 4),
-        (operating.NEXT_BACKUP, 5000, 2),
-    ]
-    figures = [Figure(operating.duration_title(name), size, value) for name, size, value in durations]
-    [ratio] = operating.compare_with_baseline(figures)
+def test_the_comparison_is_published_apart_from_the_other_tables():
+    ratio = Figure("Duration relative to the other checkout's", 5000, 2, at_most=1)
     page = growth.PAGE.read_text(encoding="utf-8")
     for store in ("sqlite", "postgresql"):
         page = growth.publish_table(page, f"measured-{store}", store, FIGURES, "Measured earlier.")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from nodes.core.process_names import GATEWAY
 from nodes.telemetry.archives import list_logs
-from tests.benchmarks.growth.figures import Figure, Settings, by_title
+from tests.benchmarks.growth.figures import Figure, Settings, format_number
 from tests.benchmarks.growth.memory import Cost, NodeMemory, describe_largest, run_command
 from tests.benchmarks.growth.paying import make_orders
 from tests.benchmarks.growth.shop import (
@@ -32,8 +32,6 @@ WEEKLY_BACKUP = "Weekly backup with its full audit"
 RESTORE, REHEARSAL = "Restore of a backup", "Rehearsal of a recovery"
 RECOVER = "Recovery of all databases from a backup that lacks 1%"
 RECOVER_FROM_LOG = "Recovery of all databases from the commit log alone"
-BASELINE_BACKUP, BASELINE_NEXT_BACKUP = "Release 2.0's first backup", "Release 2.0's next backup"
-BASELINE_RECOVERY = "Release 2.0's recovery"
 MIGRATE = "Migration of the gateway to PostgreSQL"
 """The operations. The figure of each one's duration has the title that `duration_title` returns."""
 
@@ -44,7 +42,7 @@ TRANSACTION_LOG_DISK = "Transaction log (transactions.json)"
 BACKUP_DISK = "Backup"
 """What takes disk space. The figure of each has the title that `disk_title` returns."""
 
-MEMORY_TARGET_MB, _INCREMENT_TARGET, _BASELINE_TARGET = 400, 0.1, 1
+MEMORY_TARGET_MB, _INCREMENT_TARGET, _WEEKLY_TARGET, _SIZE_TARGET = 400, 0.1, 0.4, 0.8
 _RECOVER = "recover", "--yes"
 _AUDITED_PAYMENTS = 2000
 
@@ -139,7 +137,7 @@ def measure_disk(history: History, _: Settings) -> Iterator[Figure]:
 
 def _add_one_percent(shop: Shop, history: History) -> None:
     shop.down()
-    shop.add_payments(max(1, history.payments // 100), history.checkout)
+    shop.add_payments(max(1, history.payments // 100))
     shop.serve()
 
 
@@ -218,30 +216,38 @@ def measure_migration(history: History, _: Settings) -> Iterator[Figure]:
             _require_history(shop, history.balance_minor)
 
 
-# -- the comparison with release 2.0 --------------------------------------------------
+# -- the comparison with release 3.0 --------------------------------------------------
 
 
-def measure_baseline(_: Sequence[History], settings: Settings) -> Iterator[Figure]:
-    """Back up twice and recover with the other checkout, as `measure_backup` does with this one."""
-    for history in settings.baselines:
-        with history.serving() as shop:
-            first, second = (str(shop.folder.root.with_name(name)) for name in ("first", "second"))
-            yield from cost_figures(BASELINE_BACKUP, history, run_command(shop, "backup", first, "--from-scratch"))
-            _add_one_percent(shop, history)
-            cost = run_command(shop, "backup", second, "--previous", first)
-            yield from cost_figures(BASELINE_NEXT_BACKUP, history, cost)
-            shutil.rmtree(second)
-            _lose_all_databases(shop)
-            cost = run_command(shop, "recover", "--reason", "benchmark", "--backup", first)
-            yield from cost_figures(BASELINE_RECOVERY, history, cost)
+def compare_with_baseline(histories: Sequence[History], settings: Settings) -> Iterator[Figure]:
+    """Compare the gateway's database and the backups with those of the other checkout.
+
+    This checkout takes over the other one's cluster and backup, as in an upgrade, so both read the same records.
+    """
+    for history, baseline in zip(histories, settings.baselines, strict=False):
+        size = history.payments
+        with history.copy() as shop:
+            our_bytes, our_command = shop.database_size(GATEWAY), shop.command
+        with baseline.copy() as shop:
+            sizes = our_bytes / size, shop.database_size(GATEWAY) / size
+            yield _relative(f"{GATEWAY_DISK}: size", size, sizes, "bytes per payment", _SIZE_TARGET)
+            shop.serve()
+            their_weekly_s, their_daily_s = _back_up(shop, "--from-scratch"), _back_up(shop)
+            shop.down()
+            shop.command = our_command
+            shop.serve()
+            weekly_s, daily_s = _back_up(shop, "--full-audit"), _back_up(shop)
+        yield _relative(f"{WEEKLY_BACKUP}: duration", size, (weekly_s, their_weekly_s), "s", _WEEKLY_TARGET)
+        yield _relative("Backup without new payments: duration", size, (daily_s, their_daily_s), "s")
 
 
-def compare_with_baseline(figures: Sequence[Figure]) -> Iterator[Figure]:
-    """Yield the ratio of our duration to the other checkout's, at each size at which both were measured."""
-    measured = by_title(figures)
-    pairs = (RECOVER, BASELINE_RECOVERY), (BACKUP, BASELINE_BACKUP), (NEXT_BACKUP, BASELINE_NEXT_BACKUP)
-    for operation, baseline in pairs:
-        ours, theirs = (measured.get(duration_title(name), {}) for name in (operation, baseline))
-        title = f"{operation}: duration relative to {baseline.lower()}"
-        for size in ours.keys() & theirs.keys():
-            yield Figure(title, size, ours[size].value / theirs[size].value, at_most=_BASELINE_TARGET)
+def _back_up(shop: Shop, *options: str) -> float:
+    return run_command(shop, "backup", *options).duration_s
+
+
+def _relative(
+    title: str, payments: int, values: tuple[float, float], unit: str, at_most: float | None = None
+) -> Figure:
+    ours, theirs = values
+    note = f"{format_number(ours)} against {format_number(theirs)} {unit}."
+    return Figure(f"{title} relative to release 3.0", payments, ours / theirs, note, at_most)
