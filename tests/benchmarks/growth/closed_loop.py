@@ -188,14 +188,18 @@ def measure_screens(history: History, settings: Settings) -> Iterator[Figure]:
                     stream,
                     f"Sales today</span>{_total(books.sales_minor, today)}",
                 ),
-                (
-                    "The overview's chart of 30 days",
-                    stream,
-                    f"Sales {_total(books.sales_minor, today - 29 * _DAY)}",
-                ),
             ]
             yield from _time_pages(history, settings, browser, pages)
         yield _peak_figure("Screens", history, nodes)
+        shop.down()  # The loads of today's figures have counted a part of the chart.
+        shop.serve()
+        with shop.browser(OPERATOR) as browser:
+            chart = (
+                "The overview's chart of 30 days",
+                stream,
+                f"Sales {_total(books.sales_minor, today - 29 * _DAY)}",
+            )
+            yield from _time_pages(history, settings, browser, [chart])
 
 
 def measure_searches(history: History, settings: Settings) -> Iterator[Figure]:
