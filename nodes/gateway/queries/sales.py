@@ -168,6 +168,8 @@ class DailySales:
                 counted, tally.next_sequence, is_complete = await self._engine.read(step)
                 tally.add(user, counted)
                 self._tallies[key] = tally  # The cache measures a value only when it is stored.
+                # With a user, each step would first scan the user's history, which costs more than the index.
+                query = replace(query, user="")
         return tally
 
 
