@@ -222,7 +222,7 @@ class OperatorServiceServicer(object):
     def GetFigures(self, request, context):
         """Returns the sales and top-ups of the last 30 days, the number of members, and the money outstanding.
 
-        After a start or a failover, the gateway counts these days again, for about a second in each call. It omits
+        After a start or a failover, the gateway counts these days again, for under a second in each call. It omits
         the figures that it has not finished counting, so repeat the call until `days` has 30 items.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

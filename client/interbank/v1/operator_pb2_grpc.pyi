@@ -466,7 +466,7 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
     GetFigures: _OperatorServiceGetFiguresType
     """Returns the sales and top-ups of the last 30 days, the number of members, and the money outstanding.
 
-    After a start or a failover, the gateway counts these days again, for about a second in each call. It omits
+    After a start or a failover, the gateway counts these days again, for under a second in each call. It omits
     the figures that it has not finished counting, so repeat the call until `days` has 30 items.
     """
 
@@ -661,7 +661,7 @@ class OperatorServiceServicer(metaclass=abc.ABCMeta):
     ) -> typing.Union[interbank.v1.operator_pb2.GetFiguresResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.GetFiguresResponse]]:
         """Returns the sales and top-ups of the last 30 days, the number of members, and the money outstanding.
 
-        After a start or a failover, the gateway counts these days again, for about a second in each call. It omits
+        After a start or a failover, the gateway counts these days again, for under a second in each call. It omits
         the figures that it has not finished counting, so repeat the call until `days` has 30 items.
         """
 

@@ -21,6 +21,7 @@ from nodes.core.registry import UserRow
 from nodes.gateway.banks.snapshots import SnapshotUnavailable
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.queries.search import SCAN_S
 from nodes.gateway.queries.statements import period_of_days
 from nodes.storage.search import terms
 from nodes.storage.search.reader import Found, search
@@ -60,7 +61,7 @@ class Figures:
 
     async def read(self) -> pb.GetFiguresResponse:
         """Return the figures, except for those that later calls must finish counting."""
-        response, stop_s = pb.GetFiguresResponse(), time.monotonic() + deadlines.call_s / 5
+        response, stop_s = pb.GetFiguresResponse(), time.monotonic() + SCAN_S
         async with self._lock:
             if (last_sequence := await self._update_roster(stop_s)) is not None:
                 response.members.total = len(self._roster.members)

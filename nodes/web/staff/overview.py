@@ -47,16 +47,21 @@ async def overview(request: Request, console: CurrentStaffConsole) -> Response:
 @router.get("/overview/figures/live")
 async def figures_stream(request: Request, console: CurrentStaffConsole, session: CurrentSession) -> Response:
     """Stream the sales, the top-ups, the money outstanding and the number of members."""
+    due_s = 0.0
 
     async def fragment() -> str:
+        nonlocal due_s
+        due_s = time.monotonic() + _FIGURES_INTERVAL_S
         try:
             figures = await session.call(console, lambda gateway: gateway.operator.GetFigures, GetFiguresRequest())
             missing = "Still counting"
+            if len(figures.days) <= 1:  # The gateway counts only while it is being asked.
+                due_s = 0.0
         except (Unavailable, OutcomeUnknown):
             figures, missing = GetFiguresResponse(), "The gateway does not respond"
         return render(request, "figures.html.j2", figures=figures, missing=missing)
 
-    return await live(request, fragment, _FIGURES_INTERVAL_S)
+    return await live(request, fragment, _REFRESH_INTERVAL_S, lambda: time.monotonic() >= due_s)
 
 
 @router.get("/overview/live")

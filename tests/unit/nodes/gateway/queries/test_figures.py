@@ -8,7 +8,6 @@ from zoneinfo import ZoneInfo
 import pytest
 from msgspec.structs import replace
 
-from interbank.deadlines import deadlines
 from interbank.v1.bank_pb2 import BankSnapshot
 from nodes.core.models import Kind, Outcome
 from nodes.core.registry import Merchant, User, stamp, user_rows
@@ -50,7 +49,7 @@ class Engine:
 async def engine(request, tmp_path, monkeypatch):
     monkeypatch.setattr(tree, "FANOUT", 2)
     monkeypatch.setattr(figures, "_STEP_ROWS", 2)
-    monkeypatch.setattr(deadlines, "call_s", 600)
+    monkeypatch.setattr(figures, "SCAN_S", 600)
     is_file = request.param == "sqlite"
     location = tmp_path / "gateway.db" if is_file else request.getfixturevalue("postgres").create_database()
     async with await database_at(location).open_gateway() as store:
@@ -106,7 +105,7 @@ async def test_counting_shows_no_partial_sum_and_reads_nothing_old_or_twice(engi
         await engine.pay("anna", "cafe", 1, after_s)
     tables, running = engine.store.search_tables, figures.Figures(engine)
     monkeypatch.setattr(tables, "read_decisions", reads := Mock(wraps=tables.read_decisions))
-    monkeypatch.setattr(deadlines, "call_s", 0)
+    monkeypatch.setattr(figures, "SCAN_S", 0)
     assert {tuple(sales(await running.read()).values()) for _ in range(15)} == {(), (6,), (6, 6)}
     assert sorted(sequence for call in reads.call_args_list for sequence in call.args[0]) == [*range(13, 25)]
 
