@@ -19,7 +19,7 @@ import json
 import re
 import sys
 import time
-from collections.abc import Callable, Sized
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
 import click
@@ -63,9 +63,19 @@ class _OperatorCredentials:
         self._tls = reload_server_tls(self._tls)
 
 
-async def _poll(node: str, target: Message, get_tls: Callable[[], Tls], interval_s: float, nodes: Sized) -> None:
+def has_started(role: str, health: Message, targets: Iterable[Message]) -> bool:
+    """Return whether a node is ready and, if it is the gateway, can use every bank among ``targets``."""
+    counters = health["counters"]
+    usable = {bank["name"] for bank in counters.get("banks", ()) if bank["is_connected"]}
+    usable -= set(counters.get("opening_banks", ()))
+    banks = (target["node"] for target in targets if target["role"] == "bank")
+    return bool(health["is_ready"]) and (role != "gateway" or usable.issuperset(banks))
+
+
+async def _poll(node: str, targets: Mapping[str, Message], get_tls: Callable[[], Tls], interval_s: float) -> None:
+    target = targets[node]
     probe = create_probe(target, get_tls)
-    first_s, is_starting, connected_at = time.monotonic(), True, 0.0
+    since_s, has_responded, is_starting, connected_at = time.monotonic(), False, True, 0.0
     try:
         while True:
             started_s = time.monotonic()
@@ -75,16 +85,18 @@ async def _poll(node: str, target: Message, get_tls: Callable[[], Tls], interval
                 if problem := diagnose_certificate(get_tls()):
                     result["error"] = f"the health check cannot connect as the operator, because {problem}"
                 result["is_certificate_error"] = bool(problem or _VALIDITY_ERROR.search(result["error"]))
-            elif result["health"]["is_ready"] and not result["health"]["counters"].get("opening_banks"):
-                is_starting = False
+            elif is_starting:
+                if not has_responded:  # The node's imports are over, so it will probably be ready soon.
+                    since_s, has_responded = started_s, True
+                is_starting = not has_started(target["role"], result["health"], targets.values())
             if (health := result.get("health")) and health["counters"].get("gateway_is_connected"):
                 health["connected_at"] = connected_at = connected_at or health["checked_at"]
             else:
                 connected_at = 0.0
             sys.stdout.write(json.dumps({"node": node, "instance": target["instance"], **result}) + "\n")
             sys.stdout.flush()
-            startup_pause_s = backoff_s(first_s, _STARTUP_INTERVAL_PER_NODE_S * len(nodes), interval_s)
-            pause_s = startup_pause_s if is_starting else until_tick_s(interval_s)
+            startup_pause_s = backoff_s(since_s, _STARTUP_INTERVAL_PER_NODE_S * len(targets), interval_s)
+            pause_s = startup_pause_s if is_starting and startup_pause_s < interval_s else until_tick_s(interval_s)
             await asyncio.sleep(min(pause_s, started_s + interval_s - time.monotonic()))
     finally:
         await probe.aclose()
@@ -94,13 +106,16 @@ async def _run(get_tls: Callable[[], Tls], interval_s: float) -> None:
     stdin = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(stdin), sys.stdin)
     tasks: dict[str, asyncio.Task[None]] = {}
+    targets: dict[str, Message] = {}
     while line := await stdin.readline():
         message = json.loads(line)
         node, target = message["node"], message["target"]
         if node in tasks:
             tasks.pop(node).cancel()
+            del targets[node]
         if target is not None:
-            tasks[node] = asyncio.create_task(_poll(node, target, get_tls, interval_s, tasks))
+            targets[node] = target
+            tasks[node] = asyncio.create_task(_poll(node, targets, get_tls, interval_s))
     await cancel_all(*tasks.values())
 
 

@@ -10,6 +10,7 @@ import pytest
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles
 from interbank.v1 import operator_pb2 as pb
+from orchestrator.supervisor.health_check import has_started
 from tests.support.credentials import Authority, swap_in
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -163,6 +164,20 @@ async def test_a_bank_with_an_invalid_status_fails_its_check_and_is_checked_agai
     assert len((await checker.result("error"))["error"]) < 200
     bank.response = VALID
     await checker.result("is_ready", True)
+
+
+@pytest.mark.parametrize(
+    ("counters", "expected"),
+    [
+        ({"banks": []}, False),
+        ({"banks": [{"name": "HDFC", "is_connected": False}]}, False),
+        ({"banks": [{"name": "HDFC", "is_connected": True}], "opening_banks": ["HDFC"]}, False),
+        ({"banks": [{"name": "HDFC", "is_connected": True}]}, True),
+    ],
+)
+def test_a_gateway_counts_as_starting_until_it_can_use_every_bank(counters, expected):
+    targets = [{"role": "gateway", "node": "gateway"}, {"role": "bank", "node": "HDFC"}]
+    assert has_started("gateway", {"is_ready": True, "counters": counters}, targets) == expected
 
 
 async def test_text_from_a_bank_is_escaped_and_shortened(bank, checker):
