@@ -277,7 +277,7 @@ def measure_open_console(history: History, settings: Settings) -> Iterator[Figur
 
         with _open_screens(browsers):
             measure()
-            slices = alternate({"with": measure, "without": without}, settings.rounds)
+            slices: dict[str, list[Slice]] = alternate({"with": measure, "without": without}, settings.rounds)
     ratio = median_ratio(slices["with"], slices["without"]).payments_per_s
     title = "Payment rate with five console screens open, relative to no console"
     yield Figure(title, history.payments, ratio, at_least=0.9)
