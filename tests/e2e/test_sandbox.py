@@ -36,13 +36,15 @@ pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 @pytest.fixture(scope="module")
 def sandbox(tmp_path_factory):
-    """Yield what `sandbox up` printed. The sandbox must vanish with its owner."""
+    """Yield what `sandbox up` printed. The sandbox must be ready at once, and vanish with its owner."""
     parent = tmp_path_factory.mktemp("sandbox")
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as owner:
         options = f"--owner-pid={owner.pid}", "--origin=http://shop:3000"
         started = call(parent, "sandbox", "up", *options, TMPDIR=str(parent))
         assert started.returncode == 0, started.stderr
         details = json.loads(started.stdout)
+        with connect(details) as anybody:
+            assert anybody.get("/v1/test/ready").json() == {"is_ready": True}
         yield details
     folder = Path(details["cluster_file"]).parent
     wait_until(lambda: not folder.exists() and not processes_of(folder), "the sandbox is gone")

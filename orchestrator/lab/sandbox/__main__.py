@@ -2,7 +2,10 @@
 
 import sys
 
-from orchestrator.lab.sandbox.lifecycle import run_detached
+from nodes.common.startup import quick_imports
 
 if __name__ == "__main__":
-    run_detached(*sys.argv[1:])
+    with quick_imports():  # Like a command, it imports what it needs as it runs.
+        from orchestrator.lab.sandbox.lifecycle import run_detached
+
+        run_detached(*sys.argv[1:])

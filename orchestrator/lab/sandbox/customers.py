@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from http import HTTPStatus
 from typing import Annotated, Any, Literal, TypeVar, get_args
 from urllib.parse import quote
@@ -24,6 +24,7 @@ from fastapi import APIRouter, Depends, Request, Response
 from fastapi.responses import JSONResponse
 from pydantic import Field
 
+from interbank import Client
 from interbank.api_keys import SCOPES
 from interbank.money import AMOUNT_MAX
 from interbank.names import split_account
@@ -31,12 +32,15 @@ from interbank.v1 import access_pb2, account_pb2, admin_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.mandates import format_mandate_id
 from nodes.core.models import PAYMENT_ID_BYTES
+from nodes.core.process_names import GATEWAY
 from nodes.http_api.openapi import KEY_HEADER, REPLAYED_HEADER
 from nodes.http_api.payments import IdOrKey, idempotency_key
 from nodes.http_api.schemas import JsonRoute, Page, Resource, StrictModel, TransactionResult
 from nodes.http_server.problems import Problem, invalid_request
 from nodes.security.passwords import hash_password
 from orchestrator.admin.client import AdminClient, connect_bank, connect_gateway
+from orchestrator.config.users import read_users
+from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.lab.sandbox.faults import run_with_fault
 from orchestrator.lab.sandbox.files import MERCHANT
 from orchestrator.lab.sandbox.state import CurrentSandbox, Sandbox
@@ -57,6 +61,7 @@ _AMOUNT = re.compile(rb'"amount_minor"\s*:\s*"?([0-9]{1,16})')
 _LINK_SECRET = re.compile(r"[A-Za-z0-9_-]{43}")
 
 _Result = TypeVar("_Result")
+_hash_password = lru_cache(len(_PREDEFINED))(hash_password)
 
 
 class NewMerchant(StrictModel):
@@ -108,6 +113,24 @@ class _Asked:
     payer: str | None
 
 
+def hash_predefined_passwords() -> None:
+    """Cache the hashes that `Customers.add_predefined` needs. Call this while the gateway starts."""
+    for user in _PREDEFINED.values():
+        _hash_password(_password_of(user))
+
+
+def create_api_key(cluster: ClusterHandle, user: str, password: str, daily_limit_minor: int) -> str:
+    """Return the secret of a new API key with every scope. This needs only the gateway. Raises `ClientError`."""
+
+    def create() -> str:
+        with Client(cluster.config.addresses[GATEWAY], cluster.load_tls()) as client:
+            client.login(user, password, renew=False)
+            key = client.create_api_key(_ACTOR, SCOPES, password=password, daily_limit_minor=daily_limit_minor)
+        return key.secret
+
+    return cluster.retry(create)
+
+
 class Customers:
     """The test customers of a sandbox. Methods raise `Problem` or `ClientError`. Hold the sandbox's lock."""
 
@@ -127,19 +150,24 @@ class Customers:
         """How much the default payer has been asked to pay since its last top-up."""
 
     async def add_predefined(self) -> None:
-        """Create the default payer, and one customer for each decline."""
-        shop = await self._operate(lambda gateway: gateway.list_accounts(user=MERCHANT).accounts)
-        shop_banks = {balance.account.partition("@")[2] for balance in shop}
+        """Create the default payer, and one customer for each decline, and return once the cluster is ready.
+
+        Most of the work needs only the gateway, and is done while the other nodes are still starting.
+        """
+        config, wait_until_ready = self._sandbox.config, partial(self._sandbox.wait_until_ready, is_new=True)
+        shop_banks = next(user.accounts for user in read_users(config) if user.name == MERCHANT)
         self._banks.sort(key=lambda bank: bank in shop_banks)  # By default, a payment involves two banks.
         if not self._banks:
+            await wait_until_ready()
             return
+        if config.banks[self._banks[0]].ceiling is not None:
+            await wait_until_ready()  # The opening balances of users.json take up room.
         if (room_minor := await self._read_room(self._banks[0])) is not None:
             self._float_minor = min(_FLOAT_MINOR, room_minor // 10)  # The tests' own customers need the rest.
-        wanted = {
-            user: NewCustomer(decline=reason, balance_minor="0" if reason else str(self._float_minor))
-            for reason, user in _PREDEFINED.items()
-        }
-        await asyncio.gather(*map(self.add, wanted, wanted.values()))
+        wanted = [NewCustomer(balance_minor="0" if reason else str(self._float_minor)) for reason in _PREDEFINED]
+        await asyncio.gather(wait_until_ready(), *map(self.add, _PREDEFINED.values(), wanted))
+        for reason in get_args(Decline):
+            await self.make_decline(self.get_predefined(reason), reason)
 
     def get_predefined(self, reason: Decline | None = None) -> Customer:
         """Return the predefined customer who is declined for ``reason``, or else the default payer."""
@@ -155,7 +183,7 @@ class Customers:
         request = admin_pb2.AddUserRequest(
             name=user,
             role=access_pb2.ROLE_CUSTOMER,
-            password_hash=await asyncio.to_thread(hash_password, customer.password),
+            password_hash=await asyncio.to_thread(_hash_password, customer.password),
             actor=_ACTOR,
             reason=_WHY,
             idempotency_key=str(uuid4()),
@@ -169,10 +197,10 @@ class Customers:
                 detail = f"the ceiling of {bank} leaves room for {room_minor} minor units: lower `balance_minor`"
                 raise Problem(422, "failed_precondition", detail)
             await self._operate(lambda gateway: gateway.add_user(request))
+            customer.api_key = await asyncio.to_thread(
+                create_api_key, self._sandbox.cluster, user, customer.password, AMOUNT_MAX - 1
+            )
             await self._read_balance(customer)
-        key = {"name": _ACTOR, "scopes": [*SCOPES], "daily_limit_minor": str(AMOUNT_MAX - 1)}
-        created = await self.post_as(user, "/v1/api_keys", key | {"password": customer.password})
-        customer.api_key = _require_success(created)["secret"]
         if wanted.decline:
             await self.make_decline(customer, wanted.decline)
         self.by_user[user] = customer

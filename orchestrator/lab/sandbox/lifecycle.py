@@ -14,7 +14,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from ipaddress import ip_address
 from pathlib import Path
@@ -23,9 +23,11 @@ from typing import TYPE_CHECKING
 import psutil
 
 from interbank.names import split_address
-from nodes.common.errors import CommandError
+from nodes.common.errors import CommandError, ConfigError
 from nodes.common.files import atomic_write
+from nodes.common.waiting import TIMEOUT_S
 from nodes.control.client import require_nodes
+from nodes.core.process_names import GATEWAY
 from orchestrator.config.paths import SANDBOX_MARKER, ClusterFolder, init_folder
 from orchestrator.config.ports import assign_free_ports, reserve_port
 from orchestrator.output.errors import sigterm_as_ctrl_c
@@ -56,16 +58,14 @@ class SandboxOptions:
 
 
 def start_sandbox(options: SandboxOptions) -> Details:
-    """Start a sandbox in a detached process, and wait until it is ready. Raises `CommandError`, `ConfigError`."""
-    with _prepare(options) as (folder, listener), (folder.root / "sandbox.stderr").open("w") as log:
-        arguments = str(folder.root), str(listener.fileno()), json.dumps(asdict(options))
-        # The process inherits no standard stream, because a test that reads our output would wait for it to close.
+    """Start a sandbox in a detached process, and wait until it is ready. Raises `CommandError`."""
+    with _choose_folder(options) as folder:
+        # That process also writes the files, so that only one of the two imports the configuration's schema.
         process = subprocess.Popen(
-            [*module_command("orchestrator.lab.sandbox"), *arguments],
+            [*module_command("orchestrator.lab.sandbox"), str(folder.root), json.dumps(asdict(options))],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
-            stderr=log,
-            pass_fds=[listener.fileno()],
+            stderr=2,  # The stand-in for a closed stream would not be inherited by default.
             start_new_session=True,
             env=child_environment(),
         )
@@ -79,28 +79,37 @@ def start_sandbox(options: SandboxOptions) -> Details:
             raise
         if "api_url" not in report:
             process.wait()
-            raise CommandError(f"the sandbox did not start: {report.get('error', 'its process was stopped')}")
+            raise CommandError(report.get("error", "the sandbox did not start: its process was stopped"))
         return report
 
 
 def run_sandbox(options: SandboxOptions, on_ready: Callable[[Details], None]) -> None:
     """Run a sandbox in this process until it ends. Raises `CommandError`, `ConfigError` or `ClientError`."""
-    with _prepare(options) as (folder, listener):
+    with _choose_folder(options) as folder, _prepare(folder, options) as listener:
         _keep(folder, listener, options, on_ready)
 
 
-def run_detached(root: str, listener_fd: str, options: str) -> None:
-    """Keep the sandbox that `start_sandbox` has prepared, and report to that function in one line of JSON."""
+def run_detached(root: str, options_json: str) -> None:
+    """Run the sandbox of `start_sandbox`, and report to that function in one line of JSON."""
 
     def report(details: Details) -> None:
         os.write(1, json.dumps(details).encode() + b"\n")
 
-    listener = socket.socket(fileno=int(listener_fd))
-    try:
-        _keep(ClusterFolder(Path(root)), listener, SandboxOptions(**json.loads(options)), report)
-    except Exception as error:
-        report({"error": str(error)})
-        raise
+    folder, options = ClusterFolder(Path(root)), SandboxOptions(**json.loads(options_json))
+    with suppress(KeyboardInterrupt), sigterm_as_ctrl_c(), ExitStack() as stack:
+        try:
+            listener = stack.enter_context(_prepare(folder, options))
+        except (CommandError, ConfigError, OSError) as error:
+            report({"error": str(error)})
+            return
+        # A test that reads the command's output would wait for the inherited stream to close.
+        with (folder.root / "sandbox.stderr").open("w") as log:
+            os.dup2(log.fileno(), 2)
+        try:
+            _keep(folder, listener, options, report)
+        except Exception as error:
+            report({"error": f"the sandbox did not start: {error}"})
+            raise
 
 
 def read_details(folder: ClusterFolder) -> Details:
@@ -160,27 +169,33 @@ def _remove(folder: ClusterFolder) -> None:
 
 
 @contextmanager
-def _prepare(options: SandboxOptions) -> Iterator[tuple[ClusterFolder, socket.socket]]:
-    """Bind the proxy's port and write the sandbox's files. Remove the sandbox if the block fails."""
+def _choose_folder(options: SandboxOptions) -> Iterator[ClusterFolder]:
+    """Provide the given directory, or a temporary one that is removed if the block fails."""
+    if options.directory:  # If it is refused, it may contain a running cluster, so it is left alone.
+        yield ClusterFolder(Path(options.directory).resolve())
+        return
+    folder = ClusterFolder(Path(tempfile.mkdtemp(prefix="cluster-sandbox-")).resolve())
+    try:
+        (folder.root / _DISPOSABLE).write_bytes(bytes(folder.root))
+        yield folder
+    except BaseException:
+        _remove(folder)
+        raise
+
+
+@contextmanager
+def _prepare(folder: ClusterFolder, options: SandboxOptions) -> Iterator[socket.socket]:
+    """Bind the proxy's port and write the sandbox's files."""
     from orchestrator.lab.sandbox.files import adapt_files
 
     with _listen(options.listen or f"localhost:{reserve_port()}") as listener:
-        root = Path(options.directory or tempfile.mkdtemp(prefix="cluster-sandbox-")).resolve()
-        folder, is_ours = ClusterFolder(root), not options.directory
-        try:
-            if is_ours:
-                (root / _DISPOSABLE).write_bytes(bytes(root))
-                init_folder(root)
-                assign_free_ports(folder.config, always=True)
-                folder.config.write_bytes(folder.config.read_bytes() + b"\nprofile: test\n")
-            adapt_files(folder, options.origins, is_on_loopback=_is_on_loopback(listener))
-            is_ours = True  # A directory that was refused may contain a running cluster.
-            (root / SANDBOX_MARKER).write_bytes(bytes(root))
-            yield folder, listener
-        except BaseException:
-            if is_ours:
-                _remove(folder)
-            raise
+        if not options.directory:
+            init_folder(folder.root)
+            assign_free_ports(folder.config, always=True)
+            folder.config.write_bytes(folder.config.read_bytes() + b"\nprofile: test\n")
+        adapt_files(folder, options.origins, is_on_loopback=_is_on_loopback(listener))
+        (folder.root / SANDBOX_MARKER).write_bytes(bytes(folder.root))
+        yield listener
 
 
 def _listen(address: str) -> socket.socket:
@@ -224,22 +239,24 @@ def _watch(folder: ClusterFolder, options: SandboxOptions) -> Callable[[], bool]
 
 
 def _bring_up(folder: ClusterFolder, lifeline_fd: int) -> "Sandbox":
-    from interbank.api_keys import SCOPES
+    """Start the cluster, and return once the gateway has issued the shop's key. Other nodes may take longer."""
+    from orchestrator.config.cluster_yaml import load_config
+    from orchestrator.supervisor.up import join_or_start, prepare
+
+    config = load_config(folder.config)
+    join_or_start(folder, lambda: prepare(config), timeout_s=TIMEOUT_S, lifeline_fd=lifeline_fd)
+
+    # Everything else, including what `_serve` needs, is imported while the nodes start.
     from interbank.money import AMOUNT_MAX
     from orchestrator.lab.harness.cluster import ClusterHandle
+    from orchestrator.lab.sandbox import customers, proxy, server  # noqa: F401
     from orchestrator.lab.sandbox.files import MERCHANT, MERCHANT_PASSWORD
     from orchestrator.lab.sandbox.state import Sandbox
 
+    customers.hash_predefined_passwords()
     cluster = ClusterHandle(folder, MERCHANT_PASSWORD, lifeline_fd)
-    cluster.up()  # this does not wait for the API and the console
-    require_nodes(folder.control_socket, lambda nodes: all(node.is_ready for node in nodes))
-
-    def create_key() -> str:
-        with cluster.connect(MERCHANT, retry=True) as shop:
-            key = shop.create_api_key("sandbox", SCOPES, password=MERCHANT_PASSWORD, daily_limit_minor=AMOUNT_MAX)
-        return key.secret
-
-    return Sandbox(cluster, cluster.retry(create_key))
+    require_nodes(folder.control_socket, lambda nodes: any(n.is_ready for n in nodes if n.role == GATEWAY))
+    return Sandbox(cluster, customers.create_api_key(cluster, MERCHANT, MERCHANT_PASSWORD, AMOUNT_MAX))
 
 
 async def _serve(
@@ -263,7 +280,6 @@ async def _serve(
     customers = Customers(sandbox)
     app = create_app(sandbox, customers, is_on_loopback=_is_on_loopback(listener))
     try:
-        await sandbox.wait_until_ready()
         await customers.add_predefined()
     except Problem as problem:
         raise CommandError(problem.detail) from None

@@ -76,12 +76,13 @@ class Sandbox:
             limits=httpx.Limits(max_connections=None, max_keepalive_connections=0),
         )
 
-    async def wait_until_ready(self) -> None:
+    async def wait_until_ready(self, *, is_new: bool = False) -> None:
         """Wait until health checks made after this call show a healthy cluster with nothing in doubt.
 
-        Raises a `Problem` with the status 503 if the cluster stops making progress.
+        If the cluster ``is_new``, nothing has disturbed it, so earlier checks count too. Raises a `Problem` with
+        the status 503 if the cluster stops making progress.
         """
-        since_s, deadline = time.time(), self.cluster.deadline()
+        since_s, deadline = None if is_new else time.time(), self.cluster.deadline()
         while obstacle := await self.find_obstacle(since_s):
             if await asyncio.to_thread(deadline.has_expired):
                 raise not_ready(obstacle)
@@ -112,8 +113,9 @@ def not_ready(obstacle: str) -> Problem:
 def _diagnose(nodes: Nodes, settled_since_s: float | None) -> str | None:
     if unready := describe_unready(nodes):
         return f"these nodes are not serving: {unready}"
-    gateway = gateway_counters(nodes)
-    if not (gateway and all(bank["is_connected"] for bank in gateway.get("banks", ()))):
+    # The gateway does not list a bank that has never registered.
+    connected = {bank["name"] for bank in gateway_counters(nodes).get("banks", ()) if bank["is_connected"]}
+    if any(node.role == "bank" and node.node not in connected for node in nodes):
         return "a bank is not connected to the gateway"
     clock_warnings = WarningCode.CLOCK_WRONG, WarningCode.BANK_CLOCK_WRONG
     if any(node.has_warning(code) for node in nodes for code in clock_warnings):

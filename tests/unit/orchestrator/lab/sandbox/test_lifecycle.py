@@ -50,6 +50,14 @@ def test_a_busy_port_leaves_nothing_behind(keep, tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+def test_the_detached_process_reports_a_refused_directory_and_writes_nothing(tmp_path, capfd):
+    init_folder(tmp_path)
+    before = set(tmp_path.rglob("*"))
+    with pytest.raises(CommandError, match="cannot become a sandbox"):
+        start_sandbox(SandboxOptions(directory=str(tmp_path)))
+    assert (set(tmp_path.rglob("*")), capfd.readouterr().err) == (before, "")
+
+
 def test_a_cluster_that_has_not_started_needs_the_test_profile(keep, tmp_path):
     init_folder(tmp_path)
     with pytest.raises(CommandError, match="cannot become a sandbox"):
