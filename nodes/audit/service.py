@@ -197,7 +197,7 @@ class GatewayAuditService(_AuditService[GatewayStore]):
 
     async def ReadRecords(self, request: pb.ReadRecordsRequest, context: Context) -> pb.ReadRecordsResponse:
         """Return a page of decisions."""
-        page = await self._query(lambda state: state.store.read_decisions(*_page_range(request)))
+        page = await self._query(lambda state: state.store.read_decisions(*_record_range(request)))
         encoded, count = _encode_start(page)
         shortened_to = page[count - 1].sequence if count < len(page) else 0
         return pb.ReadRecordsResponse(page=encoded, shortened_to=shortened_to)
@@ -247,7 +247,7 @@ class BankAuditService(_AuditService[BankStore]):
 
     async def ReadRecords(self, request: pb.ReadRecordsRequest, context: Context) -> pb.ReadRecordsResponse:
         """Return a page of journal entries."""
-        page = await self._query(lambda state: state.store.read_entries(*_page_range(request)))
+        page = await self._query(lambda state: state.store.read_entries(*_record_range(request)))
         return pb.ReadRecordsResponse(page=encode(page))
 
     async def FindRecords(self, request: pb.FindRecordsRequest, context: Context) -> pb.FindRecordsResponse:
@@ -260,6 +260,12 @@ def _encode_start(page: Sequence[Decision]) -> tuple[bytes, int]:
     while len(encoded := encode(page)) > _PAGE_BYTES_MAX and len(page) > 1:
         page = page[: len(page) // 2]
     return encoded, len(page)
+
+
+def _record_range(request: pb.ReadRecordsRequest) -> tuple[int, int]:
+    """Extend the first page downwards, because a lookup would serve a forged record with a sequence below 1."""
+    after, until = _page_range(request)
+    return after or -(2**63), until
 
 
 def _page_range(request: pb.ReadRecordsRequest | pb.ReadChainRequest, size: int = RECORDS_PAGE) -> tuple[int, int]:

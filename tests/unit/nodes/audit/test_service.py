@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import grpc
 import pytest
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from interbank.names import PeerKind
 from interbank.v1 import audit_pb2 as pb
@@ -26,7 +27,9 @@ from nodes.core.settlement import Window
 from nodes.rpc.errors import RpcError
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_tables import RegistryWrites
+from nodes.storage.sqlite.tables import DECISION
 from tests.support.databases import make_gateway_store
+from tests.support.decision_logs import random_log
 
 
 @pytest.fixture(autouse=True)
@@ -51,6 +54,16 @@ async def read_pages(service, **fields):
         pages.append(msgpack.decode(response.page, type=StatePage))
         request.start = response.next_start
     return pages
+
+
+@pytest.mark.parametrize("sequence", [0, -5])
+async def test_an_audit_is_sent_a_forged_record_from_before_the_first_sequence(sequence):
+    store = make_gateway_store()
+    forged = replace(random_log(0, 1)[0], sequence=sequence)
+    DECISION.insert(store._connection, [forged])
+    service = GatewayAuditService(lambda function: function(SimpleNamespace(store=store)), Mock())
+    response = await service.ReadRecords(pb.ReadRecordsRequest(after=0, until=1), None)
+    assert response.page == msgpack.encode([forged])
 
 
 def cache_of(*numbers):
