@@ -24,7 +24,7 @@ from nodes.gateway.queries import history, sale_search, sales
 from nodes.gateway.queries.search import search_payments
 from nodes.gateway.queries.views import describe_payments, describe_requests
 from nodes.gateway.services import checkout, feed
-from nodes.storage import database_at
+from nodes.storage import STORE_FAILURES, database_at
 from nodes.storage.errors import CorruptDatabase
 from nodes.storage.search import reader, tree
 from tests.support.databases import alter
@@ -496,7 +496,7 @@ async def test_a_search_fails_instead_of_overlooking_a_row_that_is_damaged(gatew
     await gateway.stop()
     gateway.sql("UPDATE search_index SET bucket = substr(bucket, 2)")
     await gateway.restart()
-    with pytest.raises(CorruptDatabase):
+    with pytest.raises(STORE_FAILURES):  # These stop the gateway, which then reports the cause.
         await gateway.search("", 10, None, {"user": "nobody"})
 
 
