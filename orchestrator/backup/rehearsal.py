@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from nodes.common.errors import CommandError, ConfigError
 from nodes.common.lock import file_lock
-from nodes.recovery.manifest import Backup, find_backups
+from nodes.recovery.manifest import Backup, Problem, find_backups
 from nodes.recovery.options import RecoveryOptions
 from nodes.recovery.result import RecoveryResult
 from orchestrator.admin.disk_forecast import REHEARSAL_FACTOR
@@ -57,6 +57,9 @@ def rehearse_and_record(folder: ClusterFolder, options: RecoveryOptions) -> Reco
 def _find_newest(folder: ClusterFolder) -> Backup:
     directories = folder.backups, *list_backup_directories(folder)
     backups, errors = find_backups(directories, require_backup_key(folder), folder.read_cluster_id())
+    for error in errors:
+        if error.problem is Problem.DAMAGED:  # Without its manifest, nothing shows that it is not the newest.
+            raise CommandError(f"{error.cause}: move that backup away, and run `cluster backup`")
     if not backups:
         cause = errors[-1].cause if errors else "there is no backup"
         raise CommandError(f"{cause}: mount the backups' disk if necessary, and run `cluster backup`")

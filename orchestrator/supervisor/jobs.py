@@ -9,6 +9,7 @@ Schedules follow the wall clock, so they include any time during which the machi
 
 import asyncio
 import json
+import signal
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -30,6 +31,7 @@ _RETRY_DELAY_S = 30.0
 _RETRY_DELAY_MAX_S = 3600.0
 _DURATION_MAX_S = 12 * 3600.0
 _NICENESS = 10
+_KILLED = -signal.SIGKILL, -signal.SIGTERM
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,8 +118,8 @@ class JobRunner:
                 code, lines = await run_command(command, self._lifeline_fd, niceness=_NICENESS)
         except TimeoutError:
             code, lines = -1, ["error: the command did not finish, and was killed"]
-        if code != OK and not lines:
-            lines = ["error: the command was killed" if code < 0 else f"error: exit code {code}"]
+        if code in _KILLED or (code != OK and not lines):
+            lines.append("error: the command was killed" if code < 0 else f"error: exit code {code}")
         # A repetition would not cure an audit's finding, and could hide it.
         is_done = code in (OK, AUDIT_FAILED)
         self.record = replace(self.record, ended_s=time.time(), error="" if code == OK else _find_cause(lines))

@@ -9,6 +9,7 @@ import apsw
 import pytest
 from click.testing import CliRunner
 
+from interbank import Internal
 from nodes.common.errors import CommandError, ConfigError
 from nodes.recovery.manifest import write_manifest
 from orchestrator.backup import take
@@ -75,6 +76,20 @@ def test_a_bank_with_an_altered_old_entry_stays_disputed_in_the_next_backup(fold
         result = back_up(folder, day, full_audit=day == "tuesday")
         assert (list(result.warnings), warnings(folder)) == (["bank_disputed"], ["audit_failed"])
     assert restore_and_audit(folder, monday.with_name("wednesday")) == 2
+
+
+def test_a_history_that_was_rolled_back_on_every_node_is_a_warning(folder, monday):
+    back_up(folder, "tuesday")
+    shutil.copytree(monday / "state", folder.state, dirs_exist_ok=True)
+    back_up(folder, "wednesday", full_audit=True)
+    assert warnings(folder) == ["audit_failed"]
+
+
+def test_a_record_that_the_gateway_cannot_send_is_a_warning(folder, monday, monkeypatch):
+    monkeypatch.setattr(take, "read_running", Mock(side_effect=Internal("internal error")))
+    with pytest.raises(Internal):
+        back_up(folder, "tuesday", full_audit=True)
+    assert warnings(folder) == ["audit_failed"]
 
 
 def miss_next_snapshot(monkeypatch, bank):
@@ -169,9 +184,10 @@ def test_a_rehearsal_finds_an_inherited_fault_in_an_index_which_a_backup_from_sc
     assert rehearse(site) == (True, [])
 
 
-def test_an_older_backup_does_not_pass_the_rehearsal_for_a_damaged_one(site):
+@pytest.mark.parametrize("name", ["state/HDFC.db", "backup.json"])
+def test_an_older_backup_does_not_pass_the_rehearsal_for_a_damaged_one(site, name):
     schedule(site.folder)
-    flip(site.back_up("second") / "state/HDFC.db")
+    flip(site.back_up("second") / name)
     assert rehearse(site) == (False, ["rehearsal_failed"])
     assert rehearse(site, f"--backup={site.folder.backups / 'first'}") == (True, ["rehearsal_failed"])
 

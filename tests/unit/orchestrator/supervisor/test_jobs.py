@@ -101,6 +101,11 @@ async def test_a_run_that_fails_is_repeated(run, tmp_path, failure):
     assert (lines[1], record.error) == ("done", "")
 
 
+async def test_a_killed_run_is_not_explained_by_its_last_line(run):
+    _, record = await run(daily("echo working; kill -9 $$"))
+    assert record.error not in ("", "working")
+
+
 async def test_a_finding_of_the_audit_is_reported_and_not_repeated(run):
     _, record = await run(daily("echo 'warning: rewritten'; exit 8"))
     assert (record.error, bool(record.done_s)) == ("rewritten", True)
