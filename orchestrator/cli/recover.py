@@ -127,7 +127,7 @@ def recover(ctx: click.Context, /, *, bank: str | None, is_rehearsal: bool, file
     from orchestrator.backup.recover_cluster import recover_cluster, rehearse
     from orchestrator.backup.rehearsal import is_scheduled, rehearse_and_record
 
-    options = read_options(values | {"yes": values["yes"] or is_rehearsal})
+    options = read_options(values, is_rehearsal=is_rehearsal)
     if (bank or is_rehearsal) and (options.dry_run or options.to_us is not None):
         raise click.UsageError("--to and --dry-run cannot be combined with BANK or --rehearse")
     if bank is not None:
@@ -170,7 +170,7 @@ def restore(**values: Any) -> None:
     recover.callback(bank=None, is_rehearsal=False, to_us=END_OF_BACKUP, **values)
 
 
-def read_options(values: dict[str, Any]) -> "RecoveryOptions":
+def read_options(values: dict[str, Any], *, is_rehearsal: bool = False) -> "RecoveryOptions":
     """Convert the values of the command-line options. Raises `click.UsageError`."""
     from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
     from nodes.recovery.options import RecoveryOptions
@@ -188,7 +188,12 @@ def read_options(values: dict[str, Any]) -> "RecoveryOptions":
         is_unauthenticated=values["unauthenticated"],
         dry_run=values["dry_run"],
         announce=_announce,
-        confirm=partial(_confirm, yes=values["yes"], accepts_loss=values["accept_loss"] or values["dry_run"]),
+        confirm=partial(
+            _confirm,
+            yes=values["yes"] or is_rehearsal,
+            accepts_loss=values["accept_loss"] or values["dry_run"],
+            is_rehearsal=is_rehearsal,
+        ),
     )
 
 
@@ -196,9 +201,11 @@ def _announce(line: str) -> None:
     click.echo(escape_unprintable(line), err=True)
 
 
-def _confirm(plan: "RecoveryResult", *, yes: bool, accepts_loss: bool) -> None:
+def _confirm(plan: "RecoveryResult", *, yes: bool, accepts_loss: bool, is_rehearsal: bool) -> None:
     from orchestrator.backup.report import describe_end, describe_plan
 
+    if is_rehearsal and not plan.losses:
+        return  # The plan would tell the operator of consequences that a rehearsal does not have.
     for line in describe_plan(plan):
         _announce(line)
     if accepts_loss or (yes and not plan.losses):
