@@ -5,6 +5,7 @@ import os
 import re
 import shlex
 import subprocess
+import sys
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
@@ -15,7 +16,6 @@ from urllib.parse import urlsplit
 import psutil
 
 from nodes.common.errors import CommandError
-from nodes.common.platform import set_parent_death_signal
 from orchestrator.pki.offsite_keys import KNOWN_HOSTS, PASSWORD, SSH_KEY, read_address, read_environment
 from orchestrator.supervisor.shipments import has_restic
 
@@ -27,6 +27,14 @@ TRANSFER_TIMEOUT_S = 4 * 3600.0
 _KILL_WAIT_S = 5.0
 _INCOMPLETE = 3
 """restic's exit code for a snapshot that lacks some of its files."""
+_LAUNCHER = """
+import os, sys
+from nodes.common.platform import set_parent_death_signal
+set_parent_death_signal()
+if os.getppid() == int(sys.argv[1]):
+    os.execvp(sys.argv[2], sys.argv[2:])
+"""
+"""Keeps restic from outliving the command's lock. A ``preexec_fn`` can crash once the command has used gRPC."""
 _INHERITED = re.compile(r"PATH|HOME|USER|TMPDIR|SSH_AUTH_SOCK|SSL_CERT_(FILE|DIR)|(?i:(https?|no)_proxy)")
 """Credentials are not inherited, because shipping would then work with a secret that the saved keys lack."""
 _SSH_OPTIONS = "BatchMode=yes", "ConnectTimeout=30", "ServerAliveInterval=15"
@@ -108,13 +116,12 @@ class Restic:
         # A pipe would stay open for as long as any child of restic lives.
         with TemporaryFile("w+", errors="replace") as output, TemporaryFile("w+", errors="replace") as errors:
             process = subprocess.Popen(  # noqa: S603 - no shell is involved
-                [*self._command, "--quiet", *arguments],
+                [sys.executable, "-I", "-c", _LAUNCHER, str(os.getpid()), *self._command, "--quiet", *arguments],
                 cwd=cwd,
                 env=self._environment,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=errors,
-                preexec_fn=set_parent_death_signal,  # noqa: PLW1509 - restic must not outlive this command's lock
             )
             try:
                 code = process.wait(timeout_s)
