@@ -124,6 +124,7 @@ def test_a_customer_logs_in_at_the_bank_and_approves_and_must_type_the_password_
     expect(page.get_by_text("carol@HDFC")).to_be_visible()
     page.get_by_role("link", name="Go to your account").click()
     expect(page.locator(".purse")).to_be_visible()
+    page.goto("about:blank")  # The wallet's own requests would notice the lost session, and navigate too.
     page.context.clear_cookies(name=re.compile("session-"))
     page.goto("/account")
     log_in(page, "Log in with HDFC", "c-1001", is_first=False)

@@ -54,6 +54,7 @@ CALLS = ORDERS | {
 NOT_CALLED = {"WatchTill", "UndoSale", "WatchUserEvents", "FindOutcomes", "GetCurrentApiKey"}
 """The functions that decode the results of PayMany and ListApiKeys also decode those of the last two."""
 NOT_SHOWN = {"interbank.v1.ListSessionsResponse.role"}
+FOR_TRANSFERS = {"GetOwnCheckout": {"LookUpPayeeResponse"}, "Approve": {"Checkout", "MandateTerms"}}
 SERVICES = [
     descriptor_pool.Default().FindServiceByName(f"interbank.v1.{type(stub).__name__.removesuffix('Stub')}")
     for name, stub in vars(Stubs(Mock())).items()
@@ -145,7 +146,7 @@ async def test_an_unknown_value_of_any_enum_is_shown_by_its_number(client, value
     for name, call in CALLS.items():
         shown = repr(await first_answer(call, client))
         for field in enum_fields(METHODS[name].output_type):
-            if (name, field.containing_type.name) == ("GetOwnCheckout", "LookUpPayeeResponse"):
+            if field.containing_type.name in FOR_TRANSFERS.get(name, ()):
                 continue  # Only the console asks for the checkout of a transfer.
             if field.enum_type.name != "Outcome" and field.full_name not in NOT_SHOWN:
                 assert f"_{UNKNOWN[field.enum_type.name]}'" in shown, (name, field.full_name)

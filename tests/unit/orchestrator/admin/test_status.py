@@ -401,7 +401,9 @@ def test_every_warning_fails_status_and_all_but_those_of_late_logs_backups_and_a
     assert exit_code_of_start(nodes, ["SBI"]) == (
         0
         if code in ("commit_log_behind", "transaction_log_behind")
-        or code.startswith(("backup_", "alerts_", "heartbeat_", "shipment_", "saved_keys_"))
+        or code.startswith(
+            ("backup_", "audit_", "rehearsal_", "alerts_", "heartbeat_", "shipment_", "saved_keys_")
+        )
         else 16
     )
 
