@@ -1,6 +1,6 @@
 """Renews and revokes certificates over the network, for processes that do not read this cluster directory.
 
-In a deployment, that applies to every process. Otherwise it applies to the processes with ``runs: elsewhere``.
+These are called *distant* processes. `_describe_directory` says which they are in each kind of directory.
 
 Each command starts by calling `survey`, which merges the revocations that those processes know into the local
 list. As a result, a directory that is out of date never undoes a revocation or signs a list with a number that has
@@ -10,9 +10,10 @@ have their own.
 
 import re
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from cryptography import x509
@@ -92,41 +93,80 @@ class Delivery(NamedTuple):
         return "\n".join(lines)
 
 
-def list_distant(config: ClusterConfig) -> list[Member]:
-    """Return the processes that do not read this cluster directory."""
-    return config.members + config.web_members if config.deployment else config.remote_members
+class _Directory(NamedTuple):
+    """Everything that depends on the kind of cluster directory in which a command runs."""
+
+    distant: list[Member]
+    local: list[Member]
+    """The nodes' processes that read their certificates from this directory."""
+    is_live: bool
+    """Whether the cluster runs on these files, so that the local revocation list is complete and in force."""
+    is_main: bool
+    """Whether it has the current cluster.yaml and everyone's certificates, rather than only the operator's."""
+    readmission_hint: Callable[[LeafSpec, Member], str]
+    """Returns advice on how to give a new certificate to a revoked process, which cannot request one."""
+
+
+def _describe_directory(config: ClusterConfig) -> _Directory:
+    deployment = config.deployment
+    if deployment is None:  # `cluster up` runs every process here, except those with `runs: elsewhere`.
+        return _Directory(
+            distant=config.remote_members,
+            local=[member for member in config.members if member.is_local],
+            is_live=True,
+            is_main=True,
+            readmission_hint=lambda leaf, member: (
+                _sign_hint(leaf) if leaf.has_own_key else export_hint(member.name)
+            ),
+        )
+    if deployment.is_operator_copy:  # `cluster export operator` wrote this directory.
+        return _Directory(
+            distant=config.members + config.web_members,
+            local=[],
+            is_live=False,
+            is_main=False,
+            readmission_hint=lambda *_: "run this command in the cluster's main directory",
+        )
+    return _Directory(  # The deployment was exported from this directory, and runs on copies of its files.
+        distant=config.members + config.web_members,
+        local=[],
+        is_live=False,
+        is_main=True,
+        readmission_hint=lambda leaf, _: _sign_hint(leaf) if leaf.has_own_key else delivery_hint(deployment),
+    )
+
+
+# Asking the processes
 
 
 def ask_processes(config: ClusterConfig) -> list[Process]:
-    """Ask the processes of `list_distant` for their certificates and revocation lists, and verify both."""
+    """Ask the distant processes for their certificates and revocation lists, and verify both."""
     trusted, leaves = authority.load_trusted(config.folder), _leaves_by_name(config)
 
     def ask(member: Member) -> Process:
-        identity = leaves[member.certificate_name].identity
-        try:
-            response = _connect(config, member, identity).get_certificate()
-        except CallFailed as error:
-            return Process(member, None, [], error)
-        lists = []
-        for pem in response.revocation_lists:
-            with suppress(ValueError):  # from a CA that is no longer trusted here
-                lists.append(verify_list(pem, trusted))
-        with suppress(ValueError, x509.InvalidVersion):
-            certificate = x509.load_pem_x509_certificate(response.certificate)
-            if (
-                any(is_issued_by(certificate, ca) for ca in trusted)
-                and certificate_identity(certificate) == identity
-            ):
-                return Process(member, certificate, lists)
-        return Process(
-            member,
-            None,
-            lists,
-            CallFailed("its certificate was not issued by this cluster's certificate authority"),
-        )
+        return _ask_process(config, member, leaves[member.certificate_name].identity, trusted)
 
     with ThreadPoolExecutor() as threads:
-        return list(threads.map(ask, list_distant(config)))
+        return list(threads.map(ask, _describe_directory(config).distant))
+
+
+def _ask_process(
+    config: ClusterConfig, member: Member, identity: Identity, trusted: list[x509.Certificate]
+) -> Process:
+    try:
+        response = _connect(config, member, identity).get_certificate()
+    except CallFailed as error:
+        return Process(member, None, [], error)
+    lists = []
+    for pem in response.revocation_lists:
+        with suppress(ValueError):  # The list may be from a CA that is no longer trusted here.
+            lists.append(verify_list(pem, trusted))
+    with suppress(ValueError, x509.InvalidVersion):
+        certificate = x509.load_pem_x509_certificate(response.certificate)
+        if any(is_issued_by(certificate, ca) for ca in trusted) and certificate_identity(certificate) == identity:
+            return Process(member, certificate, lists)
+    failure = CallFailed("its certificate was not issued by this cluster's certificate authority")
+    return Process(member, None, lists, failure)
 
 
 def survey(config: ClusterConfig) -> list[Process]:
@@ -142,7 +182,11 @@ def knows_revocations(config: ClusterConfig, processes: Sequence[Process]) -> bo
 
     A directory that was restored from a backup may lack some revocations until a gateway has responded.
     """
-    return not config.deployment or any(each.certificate for each in processes if each.member.node == GATEWAY)
+    has_gateway_responded = any(each.certificate for each in processes if each.member.node == GATEWAY)
+    return _describe_directory(config).is_live or has_gateway_responded
+
+
+# Delivering revocations
 
 
 def deliver_revocations(
@@ -173,6 +217,11 @@ def deliver_revocations(
     with ThreadPoolExecutor() as threads:
         results = zip(processes, threads.map(deliver, (each.member for each in processes)), strict=True)
         errors = {process.member.name: error for process, error in results if not is_excused(process)}
+    return _require_confirmations(config, errors)
+
+
+def _require_confirmations(config: ClusterConfig, errors: dict[str, CallFailed | None]) -> Delivery:
+    """Summarize a delivery, or raise `CommandError`. ``errors`` has None for each process that confirmed it."""
     delivery = Delivery(
         confirmed=[name for name, error in errors.items() if error is None],
         unreachable=[name for name, error in errors.items() if isinstance(error, Unreachable)],
@@ -182,13 +231,17 @@ def deliver_revocations(
         for name, error in errors.items()
         if error and name not in delivery.unreachable
     ]
-    if config.deployment and not delivery.confirmed and not failures:
+    is_in_force = _describe_directory(config).is_live or bool(delivery.confirmed)
+    if not is_in_force and not failures:
         failures = [f"the revocation list is not in force, because no node can be reached: {', '.join(errors)}"]
     if failures:
         confirmed = [str(delivery)] if delivery.confirmed else []
         advice = "the list has been saved locally: run `cluster certs renew` to deliver it again"
         raise CommandError("\n".join([*failures, *confirmed, advice]))
     return delivery
+
+
+# Renewing certificates
 
 
 def renew_processes(config: ClusterConfig, processes: Sequence[Process]) -> Iterator[RotationStep]:
@@ -205,7 +258,9 @@ def renew_processes(config: ClusterConfig, processes: Sequence[Process]) -> Iter
     leaves = _leaves_by_name(config)
     for process in processes:
         leaf = leaves[process.member.certificate_name]
-        if process.is_revoked(leaf) or (process.certificate and not _is_due(config, leaf, process.certificate)):
+        if process.is_revoked(leaf):
+            continue
+        if process.certificate and not _is_due(config, leaf, process.certificate):
             continue
         try:
             certificate = _renew(config, leaf, process, next_start(leaf, process.certificate))
@@ -214,6 +269,49 @@ def renew_processes(config: ClusterConfig, processes: Sequence[Process]) -> Iter
             failures.append(f"the certificate of {process.member.name} was not checked or renewed: {error}")
     if failures:
         raise CommandError("\n".join(failures))
+
+
+def _renew(config: ClusterConfig, leaf: LeafSpec, process: Process, start: int) -> x509.Certificate:
+    """Give a process a certificate for a new key of its own. Raises `CallFailed`, or `CommandError` for the CA."""
+    if process.certificate is None:
+        raise process.error or AssertionError()
+    if process.is_revoked(leaf):
+        raise CallFailed(f"it {REVOKED}, so it cannot request a new certificate")
+    ca = authority.require_signing_key(config.folder, f"the certificate of {process.member.name}")
+    client = _connect(config, process.member, leaf.identity)
+    leaf = _with_hosts(config, leaf, process.certificate)
+    try:
+        request = read_request(client.create_signing_request(), leaf)
+    except ValueError as error:
+        raise CallFailed(f"its signing request was refused: {error}") from None
+    if is_key_revoked(config.folder, key := public_key_of(request)):
+        raise CallFailed("its signing request was refused: the key belongs to a revoked certificate")
+    certificate = sign_certificate(leaf, ca, key, start)
+    # The folder keeps no copy, so a revocation would miss one that is valid from the same second.
+    time.sleep(max(0.0, start + 1 - time.time()))
+    client.install_certificate(certificate)
+    return certificate
+
+
+def _is_due(config: ClusterConfig, leaf: LeafSpec, certificate: x509.Certificate) -> bool:
+    """Return whether a certificate lacks a required name, or is not valid throughout the renewal window."""
+    required = leaf_names(_with_hosts(config, leaf, certificate), leaf.revoked_before)
+    return not set(required) <= set(_names_of(certificate)) or bool(diagnose_validity(certificate, RENEWAL_WINDOW))
+
+
+def _with_hosts(config: ClusterConfig, leaf: LeafSpec, certificate: x509.Certificate) -> LeafSpec:
+    """Return ``leaf`` with the host names of ``certificate``, unless the main cluster.yaml lists its hosts.
+
+    An operator's cluster.yaml may be out of date, and the console has TLS in a container whatever that file says.
+    """
+    if leaf.hosts and _describe_directory(config).is_main:
+        return leaf
+    derived = re.compile(rf"spiffe://.*|(direct\.)?(r\d+\.)?{re.escape(leaf.identity.tls_name)}")
+    names = (str(each.value) for each in _names_of(certificate))
+    return leaf._replace(hosts=tuple(name for name in names if not derived.fullmatch(name)))
+
+
+# Rotating certificates
 
 
 def rotate_certificates(
@@ -231,31 +329,22 @@ def rotate_certificates(
             " replaced with a valid one: start the gateway, or specify the certificates to replace"
         )
     leaves = _select(config, names, processes)
-    by_leaf = {leaf: [each for each in processes if each.member.certificate_name == leaf.name] for leaf in leaves}
-    for leaf in leaves:
-        if leaf.has_own_key and (revokes_older or is_leaf_revoked(leaf)) and not by_leaf[leaf]:
+    # A certificate that no distant process uses is replaced in this directory alone.
+    local_leaves = [leaf for leaf in leaves if not _processes_using(leaf, processes)]
+    distant_leaves = [leaf for leaf in leaves if leaf not in local_leaves]
+    rotation = _Rotation(config, ca, rollout, revokes_older)
+    for leaf in local_leaves:
+        if rotation.needs_key_from_host(leaf):
             raise CommandError(
                 f"{leaf.name} keeps its private key on its own host, so the key can be replaced only there:"
                 f" {_sign_hint(leaf)}"
             )
-    issued: dict[str, x509.Certificate] = {}
-    failures: list[str] = []
     try:
-        yield from rotate_leaves(config, [leaf for leaf in leaves if not by_leaf[leaf]], rollout)
-        for leaf in filter(by_leaf.get, leaves):
-            # One start for all replicas: a revocation of the older certificates makes clients require its name.
-            start = next_start(leaf, *(each.certificate for each in by_leaf[leaf]))
-            yield from _rotate_copy(config, leaf, ca, start, rollout, revokes_older=revokes_older)
-            for process in by_leaf[leaf]:
-                try:
-                    issued[leaf.name] = _renew(config, leaf, process, start)
-                    _wait_for_streams(config, process.member, rollout.timeout_s)
-                    yield describe_issue(process.member.name, issued[leaf.name])
-                except CallFailed as error:
-                    advice = f"; {_files_hint(config, leaf, process.member)}" if process.is_revoked(leaf) else ""
-                    failures.append(f"{process.member.name} is not using a new certificate: {error}{advice}")
-        if failures:
-            raise CommandError("\n".join(failures))
+        yield from rotate_leaves(config, local_leaves, rollout)
+        for leaf in distant_leaves:
+            yield from rotation.replace(leaf, _processes_using(leaf, processes))
+        if rotation.failures:
+            raise CommandError("\n".join(rotation.failures))
     except CommandError as error:
         if revokes_older:
             error.add_note(
@@ -263,22 +352,24 @@ def rotate_certificates(
             )
         raise
     if revokes_older:
-        steps = list(revoke_older(config.folder, leaves, rollout, issued))
+        steps = list(revoke_older(config.folder, leaves, rollout, rotation.issued))
         delivery = deliver_revocations(config, survey(config))
         yield from steps
         yield from (RotationStep("ca", serial_of(ca.certificate), line) for line in str(delivery).splitlines())
 
 
 def _select(config: ClusterConfig, names: Collection[str], processes: Sequence[Process]) -> list[LeafSpec]:
-    leaves, running = select_leaves(config, names), {each.member.certificate_name for each in processes}
-    if not names:  # a node that was readmitted from another folder looks revoked in this one
+    """Return the certificates to replace. Raises `CommandError` if one in ``names`` cannot be replaced here."""
+    leaves = select_leaves(config, names)
+    if not names:  # A node that was readmitted from another directory looks revoked in this one.
         leaves += [
             leaf
             for leaf in list_leaves(config)
-            if leaf not in leaves
-            and any(each.member.certificate_name == leaf.name and not each.is_revoked(leaf) for each in processes)
+            if leaf not in leaves and any(not each.is_revoked(leaf) for each in _processes_using(leaf, processes))
         ]
-    absent = [leaf for leaf in leaves if config.is_operator_copy and leaf.name not in ("operator", *running)]
+    if _describe_directory(config).is_main:
+        return leaves
+    absent = [leaf for leaf in leaves if leaf.name != "operator" and not _processes_using(leaf, processes)]
     if names and absent:
         raise CommandError(
             f"the files of {absent[0].name} are in the cluster's main directory: run this command there"
@@ -286,54 +377,41 @@ def _select(config: ClusterConfig, names: Collection[str], processes: Sequence[P
     return [leaf for leaf in leaves if leaf not in absent]
 
 
-def _rotate_copy(
-    config: ClusterConfig, leaf: LeafSpec, ca: KeyPair, start: int, rollout: Rollout, *, revokes_older: bool
-) -> Iterator[RotationStep]:
-    """Replace the folder's certificate of a node, which local replicas use, and a new replica starts with."""
-    is_key_suspect = leaf.has_own_key and (revokes_older or is_leaf_revoked(leaf))
-    if not config.is_operator_copy and not is_key_suspect:
-        certificate = issue_leaf(leaf, ca, start)
-        if not config.deployment and any(each.is_local for each in config.members_of(leaf.name)):
-            rollout.wait_served(leaf, serial_of(certificate), only_local=True)
-            yield describe_issue(leaf.name, certificate)
+@dataclass(repr=False)
+class _Rotation:
+    """Replaces the certificates of distant processes, and collects the results in ``issued`` and ``failures``."""
 
+    config: ClusterConfig
+    ca: KeyPair
+    rollout: Rollout
+    revokes_older: bool
+    issued: dict[str, x509.Certificate] = field(default_factory=dict)
+    failures: list[str] = field(default_factory=list)
 
-def _renew(config: ClusterConfig, leaf: LeafSpec, process: Process, start: int) -> x509.Certificate:
-    """Give a process a certificate for a new key of its own. Raises `CallFailed`, or `CommandError` for the CA."""
-    if process.certificate is None:
-        raise process.error or AssertionError()
-    if process.is_revoked(leaf):
-        raise CallFailed(f"it {REVOKED}, so it cannot request a new certificate")
-    ca = authority.require_signing_key(config.folder, f"the certificate of {process.member.name}")
-    client, leaf = _connect(config, process.member, leaf.identity), _with_hosts(config, leaf, process.certificate)
-    try:
-        request = read_request(client.create_signing_request(), leaf)
-    except ValueError as error:
-        raise CallFailed(f"its signing request was refused: {error}") from None
-    if is_key_revoked(config.folder, key := public_key_of(request)):
-        raise CallFailed("its signing request was refused: the key belongs to a revoked certificate")
-    certificate = sign_certificate(leaf, ca, key, start)
-    # The folder keeps no copy, so a revocation would miss one that is valid from the same second.
-    time.sleep(max(0.0, start + 1 - time.time()))
-    client.install_certificate(certificate)
-    return certificate
+    def needs_key_from_host(self, leaf: LeafSpec) -> bool:
+        """Return whether the key of ``leaf`` must not be certified again, and only its host can create another."""
+        return leaf.has_own_key and (self.revokes_older or is_leaf_revoked(leaf))
 
-
-def _is_due(config: ClusterConfig, leaf: LeafSpec, certificate: x509.Certificate) -> bool:
-    required = leaf_names(_with_hosts(config, leaf, certificate), leaf.revoked_before)
-    return not set(required) <= set(_names_of(certificate)) or bool(diagnose_validity(certificate, RENEWAL_WINDOW))
-
-
-def _with_hosts(config: ClusterConfig, leaf: LeafSpec, certificate: x509.Certificate) -> LeafSpec:
-    """Return ``leaf`` with the host names of ``certificate``, unless this folder knows better.
-
-    An operator's cluster.yaml may be out of date, and the console has TLS in a container whatever that file says.
-    """
-    if leaf.hosts and not config.is_operator_copy:
-        return leaf
-    derived = re.compile(rf"spiffe://.*|(direct\.)?(r\d+\.)?{re.escape(leaf.identity.tls_name)}")
-    names = (str(each.value) for each in _names_of(certificate))
-    return leaf._replace(hosts=tuple(name for name in names if not derived.fullmatch(name)))
+    def replace(self, leaf: LeafSpec, processes: Sequence[Process]) -> Iterator[RotationStep]:
+        """Replace this directory's certificate for ``leaf``, and then that of each of its distant processes."""
+        directory = _describe_directory(self.config)
+        # All replicas get the same start time, because clients require a name that is derived from it once the
+        # older certificates are revoked.
+        start = next_start(leaf, *(each.certificate for each in processes))
+        if not self.needs_key_from_host(leaf) and directory.is_main:
+            certificate = issue_leaf(leaf, self.ca, start)  # Local replicas use it, and new ones start with it.
+            if any(member.node == leaf.name for member in directory.local):
+                self.rollout.wait_served(leaf, serial_of(certificate), only_local=True)
+                yield describe_issue(leaf.name, certificate)
+        for process in processes:
+            member = process.member
+            try:
+                self.issued[leaf.name] = _renew(self.config, leaf, process, start)
+                _wait_for_streams(self.config, member, self.rollout.timeout_s)
+                yield describe_issue(member.name, self.issued[leaf.name])
+            except CallFailed as error:
+                advice = f"; {directory.readmission_hint(leaf, member)}" if process.is_revoked(leaf) else ""
+                self.failures.append(f"{member.name} is not using a new certificate: {error}{advice}")
 
 
 def _wait_for_streams(config: ClusterConfig, member: Member, timeout_s: float) -> None:
@@ -353,6 +431,9 @@ def _wait_for_streams(config: ClusterConfig, member: Member, timeout_s: float) -
         raise CallFailed(str(error)) from None
 
 
+# Shared functions
+
+
 def _connect(config: ClusterConfig, member: Member, identity: Identity) -> CertificateClient:
     try:
         return CertificateClient(config, member, identity, load_operator_tls(config.folder))
@@ -360,12 +441,8 @@ def _connect(config: ClusterConfig, member: Member, identity: Identity) -> Certi
         raise CallFailed(str(error)) from None
 
 
-def _files_hint(config: ClusterConfig, leaf: LeafSpec, member: Member) -> str:
-    if config.is_operator_copy:
-        return "run this command in the cluster's main directory"
-    if leaf.has_own_key:
-        return _sign_hint(leaf)
-    return delivery_hint(config.deployment) if config.deployment else export_hint(member.name)
+def _processes_using(leaf: LeafSpec, processes: Sequence[Process]) -> list[Process]:
+    return [each for each in processes if each.member.certificate_name == leaf.name]
 
 
 def _sign_hint(leaf: LeafSpec) -> str:
