@@ -1,11 +1,15 @@
 """Finds the keys for a recovery, and rebuilds certs/ on a new machine.
 
-Up to three sources of different ages describe the certificates: the key file (`orchestrator.pki.key_file`), the
-public files in the backup, and the record next to the commit log (`nodes.security.trust_record`). A certificate or
-a CA that any of them has withdrawn stays withdrawn, so it does not matter which source is the newest.
+Up to three sources of different ages describe the certificates:
+
+    the key file     has the keys and certificates as of the last `cluster keys save` (`orchestrator.pki.key_file`)
+    the backup       has the certificates, signing requests and revocations of its time, but no private keys
+    the commit log   has a record of the trusted CAs and the revocations (`nodes.security.trust_record`)
+
+A certificate or a CA that any of them has withdrawn stays withdrawn, so it does not matter which is the newest.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -22,7 +26,13 @@ from nodes.security.trust_record import TRUST_RECORD_NAME, TrustRecord, read_tru
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.pki.authority import install_new_authority, load_trusted
-from orchestrator.pki.certificates import ensure_certificates, ensure_token_key, is_leaf_revoked, list_leaves
+from orchestrator.pki.certificates import (
+    LeafSpec,
+    ensure_certificates,
+    ensure_token_key,
+    is_leaf_revoked,
+    list_leaves,
+)
 from orchestrator.pki.hmac_keys import read_hmac_key, write_hmac_key
 from orchestrator.pki.issued_keys import copy_record
 from orchestrator.pki.key_file import RELATIVE, Files, read_key_file
@@ -39,6 +49,9 @@ class Keys:
     cluster_id: str = ""
     saved: Files = field(default_factory=dict)
     """The contents of the key file, if one was given."""
+
+
+# The keys that verify backups and the commit log
 
 
 def find_keys(folder: ClusterFolder, keys_file: Path | None) -> Keys:
@@ -69,12 +82,13 @@ def install_hmac_keys(
     A key that has been replaced since it was saved is never put back, because it may have been stolen.
     """
     for name, saved in ((RELATIVE.commit_log_key, keys.commit_log), (RELATIVE.backup_key, keys.backup)):
-        key, record = read_hmac_key(folder, folder.root / name), folder.fingerprint(name)
+        key = read_hmac_key(folder, folder.root / name)
         if key and target == folder:
             continue
-        if not key and saved and (not record.exists() or fingerprint(saved).encode() in record.read_bytes()):
+        fingerprint_file = folder.fingerprint(name)  # It identifies the current key, even if that key is lost.
+        if not key and saved and not _is_key_replaced(saved, fingerprint_file):
             key = saved
-        if not key and record.exists() and not unauthenticated:
+        if not key and fingerprint_file.exists() and not unauthenticated:
             raise CommandError(
                 f"{folder.root / name} is missing or damaged: specify the newest key file with --keys, or pass"
                 " --unauthenticated to continue with a new key"
@@ -84,25 +98,31 @@ def install_hmac_keys(
             yield f"{name} is new: run `cluster keys save FILE`, and take a new backup."
 
 
+def _is_key_replaced(key: bytes, fingerprint_file: Path) -> bool:
+    return fingerprint_file.exists() and fingerprint(key).encode() not in fingerprint_file.read_bytes()
+
+
+# The revocations in the commit log
+
+
 def learn_logged_revocations(config: ClusterConfig, keys: Keys) -> None:
     """Add the commit logs' revocations to a surviving certs/, which may be an old copy."""
-    for log in config.commit_logs() if keys.commit_log else ():
-        with suppress(CommandError, OSError):  # A recovery must remain possible without the log's disk.
-            for record in read_trust_records([log.folder], keys.commit_log, unauthenticated=False):
-                if not covers(known := known_revocations(config.folder), record.revoked):
-                    write_revocations(config.folder, merge([known, record.revoked]))
-                    _discard_revoked_essentials(config)
+    if not keys.commit_log:
+        return
+    for record in _read_logged_records([log.folder for log in config.commit_logs()], keys.commit_log):
+        with suppress(CommandError, OSError):
+            known = known_revocations(config.folder)
+            if not covers(known, record.revoked):
+                write_revocations(config.folder, merge([known, record.revoked]))
+                _discard_revoked_essentials(config)
 
 
 def find_lost_revocations(folder: ClusterFolder, keys: Keys, heads: Heads) -> list[str]:
     """Return a sentence if the head files show that the certs/ in ``folder`` would revive a certificate."""
     lists = [known_revocations(folder)]
-    for log in heads.locations if keys.commit_log else ():  # A dry run has not added these to ``folder``.
-        with suppress(CommandError, OSError):
-            lists += [
-                record.revoked
-                for record in read_trust_records([log.folder], keys.commit_log, unauthenticated=False)
-            ]
+    if keys.commit_log:  # A dry run has not added the logs' revocations to ``folder``.
+        records = _read_logged_records([log.folder for log in heads.locations], keys.commit_log)
+        lists += [record.revoked for record in records]
     if TrustRecord(load_trusted(folder), merge(lists)).version >= heads.trust_version:
         return []
     return [
@@ -112,67 +132,101 @@ def find_lost_revocations(folder: ClusterFolder, keys: Keys, heads: Heads) -> li
     ]
 
 
+def _read_logged_records(logs: Iterable[Path], key: bytes) -> Iterator[TrustRecord]:
+    """Yield the record in each of these commit log directories, unless it cannot be read or verified."""
+    for log in logs:
+        with suppress(CommandError, OSError):  # A recovery must remain possible without the log's disk.
+            yield from read_trust_records([log], key, unauthenticated=False)
+
+
+# Rebuilding certs/ from the three sources
+
+
 def update_certificates(
     config: ClusterConfig, backup: ClusterFolder, records: Sequence[TrustRecord], *, unauthenticated: bool
 ) -> Iterator[str]:
-    """Bring the saved certs/ in ``config.folder``, if any, up to date. Yields notes for the operator.
+    """Bring the key file's certs/, if any, up to date. Yields notes for the operator.
 
-    ``backup`` contains the public files of the backup. A saved CA that has been replaced since is never used.
+    ``config.folder`` contains the files from the key file, ``backup`` contains the public files of the backup, and
+    ``records`` come from the commit logs. A saved CA that has been replaced since is never used.
     Raises `CommandError` if no keys were saved, unless ``unauthenticated`` allows new ones.
     """
-    folder, trusted = config.folder, load_trusted(config.folder)
-    records = [*records, *(TrustRecord(load_trusted(each), known_revocations(each)) for each in (folder, backup))]
-    write_revocations(folder, merge(record.revoked for record in records))
+    folder = config.folder
+    saved = _read_trust(folder)
+    sources = [*records, saved, _read_trust(backup)]
+
+    write_revocations(folder, merge(source.revoked for source in sources))
     copy_record(backup, folder)
-    needs_authority = not trusted or any(_is_replaced(ca, record) for ca in trusted for record in records)
-    if needs_authority:
-        if trusted:
-            yield (
-                "The CA was replaced after these keys were saved. If you have a newer key file, delete certs/, and"
-                " repeat this command with that file."
-            )
-        elif not unauthenticated:
-            raise CommandError(
-                "backups contain no keys: specify the newest file from `cluster keys save` with --keys. If you"
-                " have no such file, pass --unauthenticated to create a new CA"
-            )
+
+    if not saved.authorities and not unauthenticated:
+        raise CommandError(
+            "backups contain no keys: specify the newest file from `cluster keys save` with --keys. If you"
+            " have no such file, pass --unauthenticated to create a new CA"
+        )
+    is_ca_replaced = any(_is_ca_replaced(ca, source) for ca in saved.authorities for source in sources)
+    if is_ca_replaced:
+        yield (
+            "The CA was replaced after these keys were saved. If you have a newer key file, delete certs/, and"
+            " repeat this command with that file."
+        )
+    needs_new_ca = is_ca_replaced or not saved.authorities
+    if needs_new_ca:
         install_new_authority(config)
         yield "The CA is new: export all remote nodes again, and give every client its new certificate."
-    # The CA certifies the key in a signing request, so a forged request would give its author an identity.
-    _adopt_later_leaves(config, backup, with_requests=not unauthenticated)
-    list(ensure_token_key(folder))
-    revoked = [leaf.certificate for leaf in list_leaves(config) if is_leaf_revoked(leaf)]
-    try:
-        for change in ensure_certificates(config):
-            if not needs_authority or change.path in revoked:
-                yield f"certificates: {change}"
-    except CommandError as error:  # The CA's key is offline. The databases can be recovered without it.
-        yield f"Before `cluster up`: {str(error).replace(f'{folder.root}/', '')}"
+
+    for leaf in list_leaves(config):
+        # The CA certifies the key in a signing request, so a forged request would give its author an identity.
+        _adopt_from_backup(leaf, backup, trusts_request=not unauthenticated)
+    _discard_revoked_essentials(config)
+    yield from _issue_missing(config, is_ca_new=needs_new_ca)
 
 
-def _is_replaced(ca: x509.Certificate, record: TrustRecord) -> bool:
-    return ca not in record.authorities and any(
-        valid_from(other) >= valid_from(ca) for other in record.authorities
+def _read_trust(folder: ClusterFolder) -> TrustRecord:
+    return TrustRecord(load_trusted(folder), known_revocations(folder))
+
+
+def _is_ca_replaced(ca: x509.Certificate, source: TrustRecord) -> bool:
+    """Return whether ``source`` trusts, instead of ``ca``, another CA that is at least as new."""
+    return ca not in source.authorities and any(
+        valid_from(other) >= valid_from(ca) for other in source.authorities
     )
 
 
-def _adopt_later_leaves(config: ClusterConfig, backup: ClusterFolder, *, with_requests: bool) -> None:
-    """Use the backup's certificate where the saved one is obsolete. A certificate without a key is then reissued.
+def _adopt_from_backup(leaf: LeafSpec, backup: ClusterFolder, *, trusts_request: bool) -> None:
+    """Replace the saved certificate of ``leaf`` with a later one from the backup, if the saved key is obsolete.
 
-    The later certificate shows whether a revoked bank or client has been readmitted.
+    The key is obsolete in two cases. If the backup has a signing request, the owner keeps its key on its own host.
+    If the saved certificate is revoked, the later one shows that its owner was readmitted, and `_issue_missing`
+    then gives it a new key.
     """
-    for leaf in list_leaves(config):
-        saved, later = load_certificate(leaf.certificate), load_certificate(backup.certificate(leaf.name))
-        request = backup.signing_request(leaf.name)
-        has_request = with_requests and request.exists()
-        is_newer = later and valid_from(later) >= max(leaf.revoked_before, valid_from(saved) + 1 if saved else 0)
-        if is_newer and (has_request or is_leaf_revoked(leaf)):
-            leaf.key.unlink(missing_ok=True)
-            leaf.request.unlink(missing_ok=True)
-            atomic_write(leaf.certificate, backup.certificate(leaf.name).read_bytes())
-            if has_request:
-                atomic_write(leaf.request, request.read_bytes())
-    _discard_revoked_essentials(config)
+    certificate, request = backup.certificate(leaf.name), backup.signing_request(leaf.name)
+    has_request = trusts_request and request.exists()
+    if _supersedes(certificate, leaf) and (has_request or is_leaf_revoked(leaf)):
+        leaf.key.unlink(missing_ok=True)
+        leaf.request.unlink(missing_ok=True)
+        atomic_write(leaf.certificate, certificate.read_bytes())
+        if has_request:
+            atomic_write(leaf.request, request.read_bytes())
+
+
+def _supersedes(certificate: Path, leaf: LeafSpec) -> bool:
+    """Return whether ``certificate`` exists, is not revoked, and is newer than the saved one of ``leaf``."""
+    saved, candidate = load_certificate(leaf.certificate), load_certificate(certificate)
+    if candidate is None or valid_from(candidate) < leaf.revoked_before:
+        return False
+    return saved is None or valid_from(candidate) > valid_from(saved)
+
+
+def _issue_missing(config: ClusterConfig, *, is_ca_new: bool) -> Iterator[str]:
+    """Create the keys and certificates that are missing or unusable. Yields notes for the operator."""
+    list(ensure_token_key(config.folder))
+    revoked = [leaf.certificate for leaf in list_leaves(config) if is_leaf_revoked(leaf)]
+    try:
+        for change in ensure_certificates(config):
+            if not is_ca_new or change.path in revoked:  # The note about a new CA covers all the others.
+                yield f"certificates: {change}"
+    except CommandError as error:  # The CA's key is offline. The databases can be recovered without it.
+        yield f"Before `cluster up`: {str(error).replace(f'{config.folder.root}/', '')}"
 
 
 def _discard_revoked_essentials(config: ClusterConfig) -> None:
