@@ -62,6 +62,8 @@ class ClientError(Exception):
     """
     reason = ""
     """A stable code for the cause, such as ``"WRONG_CREDENTIALS"``, or empty if the gateway sent none."""
+    connection_failure: str | None = None
+    """The part of the message that describes a refused or broken connection, or None for any other failure."""
     payment_id: str | None = None
     """The payment ID of the failed call, or None if the call was not a payment.
 
@@ -304,7 +306,9 @@ def _from_connection_failure(message: str, peer: str, at: str) -> ClientError:
     if message.startswith(_NOT_RESOLVED):
         return NotStarted(f"{peer} cannot be found: {message}")
     kind = NotStarted if message.startswith(_NOT_CONNECTED) else Unavailable
-    return kind(f"{peer} is unavailable{at}" + (f" ({cause})" if cause else ""))
+    error = kind(f"{peer} is unavailable{at}" + (f" ({cause})" if cause else ""))
+    error.connection_failure = error.message
+    return error
 
 
 def unpack_detail(error: grpc.RpcError, kind: type[Detail]) -> Detail | None:

@@ -164,6 +164,8 @@ class OutboxSender:
         self._user = fold_user(user)
         self._report = report
         self._is_new = is_new
+        self.last_error: ClientError | None = None
+        """The error of the latest attempt, or None if it had none. ``report`` can inspect it."""
 
     def deliver_all(self, *, until: Event | None = None, patience_s: float = math.inf) -> list[OutboxItem]:
         """Send the user's waiting payments in order, and retry each payment until its outcome is known.
@@ -222,10 +224,11 @@ class OutboxSender:
             return replace(item, state=earlier.state, reason=_ENDED_UNSENT)
         failpoint("client.sender.after-mark-sent")
         answer: PaymentResult | ClientError
+        self.last_error = None
         try:
             answer = self._send(item, earlier)
         except ClientError as error:
-            answer = error
+            answer = self.last_error = error
         failpoint("client.sender.before-record-outcome")
         current = OutboxState.UNKNOWN
         if isinstance(answer, _NOT_STARTED):
@@ -280,6 +283,7 @@ class OutboxSender:
                 return Disposition(None, f"{reason}; an earlier attempt got no response and may still arrive")
             return Disposition(OutboxState.REJECTED, reason)
         except ClientError as error:
+            self.last_error = error
             return classify(error) if not isinstance(error, PermissionDenied) else Disposition(None, str(error))
         if not view.fulfills(item.request):
             # Another payment has this id, but while it is pending it may still release it.

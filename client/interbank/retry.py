@@ -93,7 +93,9 @@ def call_with_retries(call: Callable[[], Response], timeout: float) -> Response:
 
 
 def _after_lost_attempt(error: ClientError) -> OutcomeUnknown:
-    return OutcomeUnknown(f"an earlier attempt got no response, and the last attempt failed: {error.message}")
+    unknown = OutcomeUnknown(f"an earlier attempt got no response, and the last attempt failed: {error.message}")
+    unknown.connection_failure = error.connection_failure
+    return unknown
 
 
 class Attempts(Generic[Request, Result]):

@@ -27,7 +27,6 @@ outbox.
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -48,6 +47,7 @@ from interbank import (
 from interbank.deadlines import deadlines
 from interbank.outbox_sender import BACKOFF
 from orchestrator.shell.pending import PendingPayments
+from orchestrator.shell.problems import NO_PROBLEM, Problem
 
 UNREACHABLE = (Unavailable, OutcomeUnknown)
 
@@ -114,13 +114,6 @@ TRANSITIONS = {
 }
 
 
-@dataclass(frozen=True, eq=False)
-class _Failure:
-    """One failed attempt. It is compared by identity, so that a new failure differs from an identical old one."""
-
-    message: str
-
-
 class _Awaited(NamedTuple):
     """The arguments of the `OutboxWorker.flush` call that is waiting."""
 
@@ -154,7 +147,7 @@ class OutboxWorker:
 
         self._changed = threading.Condition()  # the lock for the next three attributes
         self._state = State.IDLE if is_logged_in else State.PAUSED
-        self._failure: _Failure | None = None
+        self._failure: Problem | None = None
         self._awaited: _Awaited | None = None
 
         self._wakeup = threading.Event()  # ends a rest, a back-off or the sender's pass
@@ -170,10 +163,10 @@ class OutboxWorker:
     # The shell's thread
 
     @property
-    def error(self) -> str:
-        """The reason why payments are waiting, or an empty string while they are being sent."""
+    def error(self) -> Problem:
+        """The reason why payments are waiting, or `NO_PROBLEM` while they are being sent."""
         with self._changed:
-            return self._failure.message if self._failure else ""
+            return self._failure or NO_PROBLEM
 
     @property
     def needs_login(self) -> bool:
@@ -212,10 +205,11 @@ class OutboxWorker:
             finally:
                 self._awaited = None
 
-    def _grace_s(self, earlier: _Failure | None) -> float:
+    def _grace_s(self, earlier: Problem | None) -> float:
         """Return how long `flush` waits beyond its patience. ``earlier`` is the failure that preceded the call."""
         if self._failure is None:
             return deadlines.attempt_s * _ROUND_MARGIN
+        # They are compared by identity, because a new failure may be equal to the old one.
         return _RECHECK_TIMEOUT_S if self._failure is earlier else 0.0
 
     def stop(self, timeout_s: float) -> None:
@@ -247,9 +241,9 @@ class OutboxWorker:
             if self._state is State.SENDING:
                 self._send_all()
         except Unauthenticated as error:
-            self._fail(str(error), Event.NO_SESSION)
+            self._fail(Problem(str(error), error), Event.NO_SESSION)
         except (ClientError, DeliveryError, OutboxError) as error:
-            self._fail(str(error))
+            self._fail(Problem(str(error), error))
 
     def _probe_until_answered(self) -> None:
         Retrying(
@@ -267,7 +261,7 @@ class OutboxWorker:
         try:
             self._ensure_session()
         except UNREACHABLE as error:
-            self._fail(str(error))
+            self._fail(Problem(str(error), error))
             raise
 
     def _ensure_session(self) -> None:
@@ -290,7 +284,7 @@ class OutboxWorker:
             return
         for item in items:
             if not item.state.is_final:  # the sender has skipped it, because it needs an operator
-                self._fail(item.reason)
+                self._fail(Problem(item.reason))
         if self._state is not State.STOPPED and self._pending.refresh():
             self.wake()  # another shell has saved a payment during the round
 
@@ -300,7 +294,7 @@ class OutboxWorker:
     def _on_report(self, item: OutboxItem, reason: str) -> None:
         """Handle the result of one attempt. An outcome goes to the caller that awaits it, or else to the user."""
         if not item.state.is_final:
-            self._fail(reason)
+            self._fail(Problem(reason, self._sender.last_error))
             return
         with self._changed:
             self._failure = None
@@ -311,7 +305,7 @@ class OutboxWorker:
         if self._state is not State.STOPPED:
             self._pending.record_final(item)
 
-    def _fail(self, message: str, event: Event = Event.FAILURE) -> None:
+    def _fail(self, problem: Problem, event: Event = Event.FAILURE) -> None:
         with self._changed:
-            self._failure = _Failure(message)
+            self._failure = problem
             self._fire(event)

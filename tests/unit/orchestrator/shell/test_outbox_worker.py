@@ -134,7 +134,7 @@ def test_payments_are_sent_and_reported_once_in_order_without_a_probe(rig):
 def test_a_lost_response_is_retried_before_the_next_payment_and_the_next_round_probes(rig):
     first, second = rig.save(), rig.save()
     rig.flush((first, OutcomeUnknown("lost")), first, second)
-    assert (list(rig.outcomes.queue), rig.worker.error) == ([first, second], "")
+    assert (list(rig.outcomes.queue), rig.worker.error.message) == ([first, second], "")
     rig.flush("ping", rig.save())
 
 
@@ -143,7 +143,7 @@ def test_during_an_outage_each_flush_probes_once_and_payments_can_be_cancelled(s
     cancelled, kept = rig.save(), rig.save()
     for _ in range(2):
         rig.flush(("ping", DOWN), patience_s=0)
-        assert rig.worker.error == "down"
+        assert rig.worker.error.message == "down"
     rig.pending.cancel(cancelled)
     rig.flush("ping", kept, patience_s=0)
     assert rig.outbox.waiting("alice") == []
@@ -152,7 +152,7 @@ def test_during_an_outage_each_flush_probes_once_and_payments_can_be_cancelled(s
 def test_a_caller_waits_for_a_new_probe_instead_of_reporting_an_outage_that_is_over(start):
     rig = start(is_logged_in=False)
     rig.flush(("ping", DOWN), patience_s=0)
-    error = rig.shell.submit(lambda: rig.worker.flush(patience_s=0) or rig.worker.error)
+    error = rig.shell.submit(lambda: rig.worker.flush(patience_s=0) or rig.worker.error.message)
     rig.serve("ping")
     assert error.result(DEADLINE_S) == ""
 
@@ -161,7 +161,7 @@ def test_the_probe_is_retried_without_a_caller(start, monkeypatch):
     monkeypatch.setattr(outbox_worker, "BACKOFF", lambda _: 0)
     rig = start(is_logged_in=False)
     rig.flush(("ping", DOWN), ("ping", OutcomeUnknown("late")), "ping")
-    assert rig.worker.error == ""
+    assert rig.worker.error.message == ""
 
 
 def test_an_expired_session_is_renewed_without_an_error(rig):
@@ -181,7 +181,7 @@ def test_a_failed_renewal_needs_a_login_until_a_probe_passes(rig):
 
 def test_a_certificate_error_keeps_the_payment_and_is_not_retried(rig):
     rig.flush((rig.save(), TlsError("revoked")))
-    assert (rig.worker.error, rig.worker.needs_login) == ("revoked", False)
+    assert (rig.worker.error.message, rig.worker.needs_login) == ("revoked", False)
     assert [item.state for item in rig.outbox.waiting("alice")] == [OutboxState.NEVER_SENT]
 
 
