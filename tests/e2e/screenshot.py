@@ -1,4 +1,4 @@
-"""Retakes the pictures of the console, the approval page and the wallet: `make screenshot`."""
+"""Retakes the pictures of the console, the approval page, the wallet and the till: `make screenshot`."""
 
 import re
 import shlex
@@ -6,14 +6,16 @@ import shutil
 import tempfile
 from base64 import b64encode
 from pathlib import Path
+from urllib.parse import urljoin
 
-from playwright.sync_api import Browser, expect, sync_playwright
+from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from interbank import MandateTerms
 from tests.support.browser import button
 from tests.support.running_cluster import ROOT, RunningCluster, call
 
 _IMAGES = ROOT / "docs/images"
+_PASSWORD = "violet tram at noon"
 _CHART_MS = 18_000
 """How long the load runs before the kill, so that the charts have something to show."""
 
@@ -60,7 +62,50 @@ def take_approval(browser: Browser, cluster: RunningCluster) -> None:
     sheet.locator("main").screenshot(path=_IMAGES / "approval.png")
 
 
-def take_wallet(browser: Browser, parent: Path) -> None:
+def _open_phone(browser: Browser, url: str) -> Page:
+    page = browser.new_page(viewport={"width": 390, "height": 572}, device_scale_factor=2)
+    page.goto(url)
+    return page
+
+
+def _activate(browser: Browser, invitation: str) -> Page:
+    page = _open_phone(browser, invitation)
+    for name in "new_password", "repeated":
+        page.locator(f"[name={name}]").fill(_PASSWORD)
+    button(page, "Set the password").click()
+    expect(page.get_by_role("link", name="Send money")).to_be_visible()
+    return page
+
+
+def take_wallet(browser: Browser, invitation: str) -> None:
+    page = _activate(browser, invitation)
+    page.get_by_role("link", name="Send money").click()
+    page.locator("[name=payee]").fill("cafe@FEST")
+    button(page, "Continue").click()
+    page.locator("[name=amount]").fill("3.50")
+    button(page, "Pay").click()
+    expect(page.locator(".short-reference")).to_be_visible()
+    page.goto(urljoin(invitation, "/"))
+    expect(page.get_by_text("Lakeside Café")).to_be_visible()
+    page.screenshot(path=_IMAGES / "wallet.png", animations="disabled")
+
+
+def take_till(browser: Browser, invitation: str) -> None:
+    """Pair a second phone with the invited stall, and show the code of a sale on it."""
+    owner = _activate(browser, invitation)
+    owner.goto(urljoin(invitation, "/account/tills"))
+    owner.locator("[name=name]").fill("Counter 1")
+    owner.locator("[name=password]").fill(_PASSWORD)
+    button(owner, "Show a code").click()
+    till = _open_phone(browser, owner.locator(".secret").inner_text())
+    button(till, "Use this phone as a till").click()
+    till.locator("[name=amount]").fill("3.50")
+    button(till, "Show a code").click()
+    expect(till.get_by_text("Not paid yet")).to_be_visible()
+    till.screenshot(path=_IMAGES / "till.png", animations="disabled")
+
+
+def take_closed_loop(browser: Browser, parent: Path) -> None:
     """Follow the README's closed loop, including its steps in the browser."""
     section = (ROOT / "README.md").read_text().partition("## Run a closed loop")[2].partition("\n```\n")[0]
     init, *commands = map(shlex.split, re.findall(r"(?m)^\$ \S+/cluster (.*)", section))
@@ -68,20 +113,9 @@ def take_wallet(browser: Browser, parent: Path) -> None:
     folder = parent / init[1]
     try:
         output = "".join(call(folder, *command).stdout for command in commands)
-        page = browser.new_page(viewport={"width": 390, "height": 572}, device_scale_factor=2)
-        page.goto(link := re.findall(r"\S+/activate#\S+", output)[-1])
-        for name in "new_password", "repeated":
-            page.locator(f"[name={name}]").fill("violet tram at noon")
-        button(page, "Set the password").click()
-        page.get_by_role("link", name="Send money").click()
-        page.locator("[name=payee]").fill("cafe@FEST")
-        button(page, "Continue").click()
-        page.locator("[name=amount]").fill("3.50")
-        button(page, "Pay").click()
-        expect(page.locator(".short-reference")).to_be_visible()
-        page.goto(link.partition("/activate")[0])
-        expect(page.get_by_text("Lakeside Café")).to_be_visible()
-        page.screenshot(path=_IMAGES / "wallet.png", animations="disabled")
+        cafe, anna = re.findall(r"\S+/activate#\S+", output)[-2:]
+        take_wallet(browser, anna)
+        take_till(browser, cafe)
     finally:
         call(folder, "down")
 
@@ -95,7 +129,7 @@ def main() -> None:
             executable_path=shutil.which("chromium-headless-shell") or shutil.which("chromium")
         ) as browser,
     ):
-        take_wallet(browser, Path(folder))
+        take_closed_loop(browser, Path(folder))
         with RunningCluster(Path(folder, "demo"), is_web=True) as cluster:
             cluster.run("up")
             take_approval(browser, cluster)
