@@ -30,7 +30,7 @@ from nodes.bank.consent import TokenVerifier
 from nodes.common.batch_queue import BatchQueue, PendingQuery, Result
 from nodes.common.clock import clock
 from nodes.common.failpoints import failpoint, payment_triggers
-from nodes.common.payment_triggers import Fault, Mark, PaymentTriggers
+from nodes.common.payment_triggers import Mark, PaymentFault, PaymentTriggers
 from nodes.core.ledger import Hold, LedgerChanges
 from nodes.core.models import Contradiction, DecisionMessage, Prepare, Record
 from nodes.core.own_ledger import Call
@@ -247,11 +247,13 @@ class BankEngine:
         """
         if prepare.transaction.payer_bank != self._bank:
             return False
-        for trigger in triggers.find(prepare.transaction.key, Fault.BANK_CRASHES_AFTER_VOTE):
+        for trigger in triggers.find(prepare.transaction.key, PaymentFault.BANK_CRASHES_AFTER_VOTE):
             trigger.mark(Mark.VOTING, self._bank)
-        found = triggers.find(prepare.transaction.key, Fault.BANK_CRASHES_BEFORE_VOTE, Fault.BANK_TIMES_OUT)
+        found = triggers.find(
+            prepare.transaction.key, PaymentFault.BANK_CRASHES_BEFORE_VOTE, PaymentFault.BANK_TIMES_OUT
+        )
         for trigger in found:
-            if trigger.fault is Fault.BANK_CRASHES_BEFORE_VOTE:
+            if trigger.fault is PaymentFault.BANK_CRASHES_BEFORE_VOTE:
                 trigger.crash_once()
             trigger.mark(Mark.FIRED)
         return bool(found)
@@ -259,7 +261,7 @@ class BankEngine:
     def _crash_after_vote(self, triggers: PaymentTriggers, decisions: list[DecisionMessage]) -> None:
         """Crash the payer's bank before it applies a commit. Only the commit proves that its vote has arrived."""
         for decision in decisions:
-            for trigger in triggers.find(decision.key, Fault.BANK_CRASHES_AFTER_VOTE):
+            for trigger in triggers.find(decision.key, PaymentFault.BANK_CRASHES_AFTER_VOTE):
                 if decision.commit and trigger.clear(Mark.VOTING, self._bank):
                     trigger.crash_once()
 

@@ -27,7 +27,7 @@ payment, so that the sandbox can learn its ID and arm a trigger for it."""
 POLL_INTERVAL_S = 0.02
 
 
-class Fault(StrEnum):
+class PaymentFault(StrEnum):
     """The faults, under the names that tests use. docs/how-to/testing.md describes them."""
 
     BANK_CRASHES_BEFORE_VOTE = "bank-crashes-before-vote"
@@ -40,7 +40,7 @@ class Fault(StrEnum):
     WEBHOOK_DELAYED = "webhook-delayed"
 
 
-WEBHOOK_FAULTS = Fault.WEBHOOK_DUPLICATED, Fault.WEBHOOK_DELAYED
+WEBHOOK_FAULTS = PaymentFault.WEBHOOK_DUPLICATED, PaymentFault.WEBHOOK_DELAYED
 
 
 class Mark(StrEnum):
@@ -65,7 +65,7 @@ class PaymentTrigger:
     """A trigger, which is armed while the directory ``path`` exists."""
 
     path: Path
-    fault: Fault
+    fault: PaymentFault
 
     def mark(self, mark: Mark, suffix: str = "") -> bool:
         """Set a mark. Return False if it was already set, or if the trigger is no longer armed."""
@@ -115,12 +115,12 @@ class PaymentTriggers:
     def __bool__(self) -> bool:
         return bool(_list(self._folder))
 
-    def at(self, key: "IdempotencyKey", fault: Fault) -> PaymentTrigger:
+    def at(self, key: "IdempotencyKey", fault: PaymentFault) -> PaymentTrigger:
         """Return the trigger for a payment and a fault, whether or not it is armed."""
         payment_id, initiator = key
         return PaymentTrigger(self._folder / f"{fault}.{payment_id.hex()}.{initiator.encode().hex()}", fault)
 
-    def find(self, key: "IdempotencyKey", *faults: Fault) -> list[PaymentTrigger]:
+    def find(self, key: "IdempotencyKey", *faults: PaymentFault) -> list[PaymentTrigger]:
         """Return the armed triggers that select this payment for one of ``faults``."""
         candidates = (self.at(each, fault) for fault in faults for each in (key, (key[0], ANYONE)))
         return [trigger for trigger in candidates if trigger.path.exists()]

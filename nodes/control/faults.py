@@ -39,7 +39,7 @@ class FaultKind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Fault:
+class NetworkFault:
     """A fault from ``source`` to ``target``, either of which may be `ANY`. ``owner`` is the injecting command."""
 
     id: str

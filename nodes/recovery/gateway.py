@@ -36,7 +36,7 @@ from nodes.recovery.replay import (
 from nodes.recovery.rescue import BuildTrial, Rescue
 from nodes.recovery.survey import Ledger, abandoned, examine_authentic_logs, find_proven_loss
 from nodes.recovery.truncation import record_truncation
-from nodes.storage.commit_log import Fault
+from nodes.storage.commit_log import LogFault
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.gateway_tables import with_serial
 from nodes.storage.interface import Database, GatewayStore
@@ -101,7 +101,7 @@ class Start(Struct):
         """Return a sentence with evidence that the history continued after ``position``, or an empty string."""
         if not self.logs:
             return heads.describe_missing_logs()
-        if self.logs[0].fault not in (None, Fault.TORN, Fault.BEHIND):
+        if self.logs[0].fault not in (None, LogFault.TORN, LogFault.BEHIND):
             return self.logs[0].describe()
         later = heads.find_later(self.position, self.log.known if self.log else heads.entries)
         return later and f"The commit log is incomplete: {later}."
@@ -142,7 +142,7 @@ def _examine(copy: Copy, copied: LogPosition, heads: Heads) -> Start:
 def _is_abandoned(start: Start, heads: Heads) -> bool:
     """Return whether the gateway's history has left a copy behind."""
     timeline = max([heads.timeline, *(log.end.timeline for log in start.logs)])
-    has_diverged = any(log.fault is Fault.DIVERGED and log.end.timeline == timeline for log in start.logs)
+    has_diverged = any(log.fault is LogFault.DIVERGED and log.end.timeline == timeline for log in start.logs)
     is_ahead = bool(heads.entries) and all(entry.number < start.copied.head.number for entry in heads.entries)
     is_older = (
         start.copy.manifest.predates(timeline)
@@ -221,7 +221,7 @@ async def complete_history(
         await record_truncation(store, store, order.ordered_at_us, result.ends_at_us)
 
     # A new timeline makes the gateway write its whole log again, which is needless if the old one can continue.
-    is_intact = start.log and not any(log.fault is Fault.DAMAGED for log in start.logs)
+    is_intact = start.log and not any(log.fault is LogFault.DAMAGED for log in start.logs)
     result.is_new_timeline = bool(result.losses or witnesses.undone or not (is_intact and heads.are_in_place))
     # The gateway logs a decision before it tells anybody. On the same timeline, an attempt without a decision was
     # therefore never decided, and presumed abort ends it as after any crash.

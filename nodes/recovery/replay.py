@@ -27,9 +27,9 @@ from nodes.core.records import RECORDS_PAGE, LogPosition
 from nodes.storage.commit_log import (
     NO_SERIAL,
     Commit,
-    Fault,
     Head,
     LogDamaged,
+    LogFault,
     advance,
     find_timeline,
     list_set_aside,
@@ -164,7 +164,7 @@ class TrustedLog(Struct):
     length: int = 0
     known: set[ChainHead] = set()
     """The chain entries, out of those of the copy and the head files, that the history up to ``end`` includes."""
-    fault: Fault | None = None
+    fault: LogFault | None = None
     problem: str = ""
     """The reason why the rest of the log cannot be trusted. It is empty if the whole log is trusted."""
 
@@ -178,12 +178,12 @@ class TrustedLog(Struct):
     def describe(self) -> str:
         """Return a sentence that states how far the log can be trusted, and why it cannot be trusted further."""
         if not self.continues:
-            remedy = _KEY_REMEDY if self.fault is Fault.WRONG_KEY else ""
+            remedy = _KEY_REMEDY if self.fault is LogFault.WRONG_KEY else ""
             return f"The commit log in {self.folder} cannot be used: {self.problem}.{remedy}"
         end = describe_position(self.end.head)
         if self.fault is None:
             return f"The commit log in {self.folder} ends at {end}."
-        if self.fault is Fault.TORN:
+        if self.fault is LogFault.TORN:
             return f"The commit log in {self.folder} ends at {end}, with a torn record, as after a power failure."
         return f"The commit log in {self.folder} can be trusted only up to {end}: {self.problem}."
 
@@ -198,7 +198,7 @@ def examine_logs(heads: Heads, copy: LogPosition = _EMPTY) -> list[TrustedLog]:
     logs = _examine_newest(heads, folders, heads.key, copy)
     if heads.admits_unauthenticated and not any(log.continues and log.end.serial != NO_SERIAL for log in logs):
         # The gateway may have set its old log aside, and lost its database before the new log was complete.
-        folders = [log.folder for log in logs if log.fault is Fault.WRONG_KEY] + [
+        folders = [log.folder for log in logs if log.fault is LogFault.WRONG_KEY] + [
             aside for folder in folders for aside in list_set_aside(folder)
         ]
         others = _examine_newest(heads, folders, None, copy)
@@ -207,7 +207,7 @@ def examine_logs(heads: Heads, copy: LogPosition = _EMPTY) -> list[TrustedLog]:
     newest = max(copy.timeline, heads.timeline, *(log.end.timeline for log in logs if log.continues))
     for log in logs:
         if log.continues and log.end.timeline < newest:
-            log.continues, log.length, log.known, log.fault = False, 0, set(), Fault.DIVERGED
+            log.continues, log.length, log.known, log.fault = False, 0, set(), LogFault.DIVERGED
             log.problem = "it belongs to a timeline that was abandoned by a recovery"
     return sorted(logs, key=attrgetter("continues", "end.head.number", "end.serial"), reverse=True)
 
@@ -259,8 +259,8 @@ def _examine(heads: Heads, folder: Path, timeline: int, key: bytes | None, copy:
         for commit in _follow(log, "verifying the commit log"):
             log.known |= wanted.intersection(commit.chain.entries)
     except LogDamaged as error:
-        is_forged = log.continues and error.fault is Fault.WRONG_KEY
-        log.fault, log.problem = Fault.DAMAGED if is_forged else error.fault, str(error)
+        is_forged = log.continues and error.fault is LogFault.WRONG_KEY
+        log.fault, log.problem = LogFault.DAMAGED if is_forged else error.fault, str(error)
     if log.continues:
         log.known |= {copy.head, *(entry for entry in wanted if entry.number < copy.head.number)}
     return log
@@ -277,7 +277,7 @@ def _follow(log: TrustedLog, label: str) -> Iterator[Commit]:
             if log.continues:
                 # A power failure can leave any bytes after the last synced record.
                 is_last = item.is_in_current_segment and all(isinstance(later, LogDamaged) for later in items)
-                raise LogDamaged(str(item), Fault.TORN) if is_last else item
+                raise LogDamaged(str(item), LogFault.TORN) if is_last else item
             damage = damage or item
             continue
         if isinstance(item, LogPosition):
@@ -288,7 +288,7 @@ def _follow(log: TrustedLog, label: str) -> Iterator[Commit]:
                 raise damage or LogDamaged(
                     f"its segments up to {describe_position(item.head)} are missing, so it needs a backup that"
                     f" reaches that far, but the records before the gap end at {describe_position(copy.head)}",
-                    Fault.GAP,
+                    LogFault.GAP,
                 )
             continue
         log.end = advance(log.end, item)
@@ -299,11 +299,11 @@ def _follow(log: TrustedLog, label: str) -> Iterator[Commit]:
             raise damage or LogDamaged(
                 f"its history does not include {describe_position(copy.head)} of the database, so one of the two"
                 " belongs to an abandoned timeline or to another cluster",
-                Fault.DIVERGED,
+                LogFault.DIVERGED,
             )
     if not log.continues:
         end = describe_position(log.end.head)
-        raise damage or LogDamaged(f"it ends at {end}, before {describe_position(copy.head)}", Fault.BEHIND)
+        raise damage or LogDamaged(f"it ends at {end}, before {describe_position(copy.head)}", LogFault.BEHIND)
 
 
 # -- replaying ------------------------------------------------------------------

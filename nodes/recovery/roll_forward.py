@@ -77,7 +77,7 @@ from nodes.recovery.survey import (
     survey_gateway,
 )
 from nodes.storage import SqliteDatabase
-from nodes.storage.commit_log import Fault, find_timeline
+from nodes.storage.commit_log import LogFault, find_timeline
 from nodes.storage.copy import pages
 from nodes.storage.errors import CorruptDatabase, NotInChain
 from nodes.storage.interface import Database, GatewayStore
@@ -335,7 +335,7 @@ class _Attempt:
 
     def _require_no_backup(self, start: Start) -> None:
         """Refuse a history without users while a backup may contain them. Only a backup lets a log be pruned."""
-        pruned = [log.folder for log in start.logs if log.fault is Fault.GAP and not log.continues]
+        pruned = [log.folder for log in start.logs if log.fault is LogFault.GAP and not log.continues]
         if traces := [*self._order.backup_traces, *pruned]:
             raise RecoveryError(
                 "nothing was changed, because no user would survive this recovery, although the cluster has"

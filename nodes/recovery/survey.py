@@ -23,7 +23,7 @@ from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.recovery.copies import EMPTY, OWN, UnusableBackup, read_checkpoint
 from nodes.recovery.manifest import Backup
 from nodes.recovery.replay import Heads, TrustedLog, examine_logs
-from nodes.storage.commit_log import Fault
+from nodes.storage.commit_log import LogFault
 from nodes.storage.errors import DAMAGE_REMEDY, CorruptDatabase
 from nodes.storage.interface import Database, GatewayStore
 
@@ -133,7 +133,7 @@ async def survey_gateway(
     evidence += [
         f"the commit log in {log.folder} contains later commits"
         for log in examine_authentic_logs(heads, position)
-        if log.end.is_after(position) and (log.continues or log.fault is not Fault.DAMAGED)
+        if log.end.is_after(position) and (log.continues or log.fault is not LogFault.DAMAGED)
     ]
     if backup and not has_backup:
         if backup.manifest.predates(position.timeline) and not any([*evidence, *at_banks]):
@@ -148,7 +148,7 @@ async def survey_gateway(
 def examine_authentic_logs(heads: Heads, copy: LogPosition) -> list[TrustedLog]:
     """Like `examine_logs`, but raise `RecoveryError` if only a wrong key makes the logs unusable."""
     logs = examine_logs(heads, copy)
-    if logs and logs[0].fault is Fault.WRONG_KEY:
+    if logs and logs[0].fault is LogFault.WRONG_KEY:
         raise RecoveryError(
             f"nothing was changed. {logs[0].describe()} If the log belongs to another cluster, move it away."
         )

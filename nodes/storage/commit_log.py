@@ -216,7 +216,7 @@ def _is_at(descriptor: int, path: Path) -> bool:
 # -- reading --------------------------------------------------------------------
 
 
-class Fault(Enum):
+class LogFault(Enum):
     """The reasons why a commit log, or the rest of one, cannot be used."""
 
     WRONG_KEY = auto()
@@ -234,7 +234,9 @@ class Fault(Enum):
 class LogDamaged(Exception):
     """A part of a commit log cannot be trusted."""
 
-    def __init__(self, message: str, fault: Fault = Fault.DAMAGED, *, is_in_current_segment: bool = False) -> None:
+    def __init__(
+        self, message: str, fault: LogFault = LogFault.DAMAGED, *, is_in_current_segment: bool = False
+    ) -> None:
         super().__init__(message)
         self.fault, self.is_in_current_segment = fault, is_in_current_segment
 
@@ -259,7 +261,7 @@ class _SegmentReader:
             raise LogDamaged(
                 f"{name} was written with another key, so the key is wrong, or the file belongs to another"
                 " cluster or was forged",
-                Fault.WRONG_KEY,
+                LogFault.WRONG_KEY,
             )
         if header.version > _VERSION:
             raise LogDamaged(f"{name} was written by a later release")
@@ -309,7 +311,7 @@ class _SegmentReader:
         )
 
     def _torn(self) -> LogDamaged:
-        fault = Fault.TORN if _SEGMENT_NAME.fullmatch(self._name.name) else Fault.DAMAGED
+        fault = LogFault.TORN if _SEGMENT_NAME.fullmatch(self._name.name) else LogFault.DAMAGED
         return LogDamaged(f"{self._name} ends in the middle of a record, at byte {self._read_bytes:,}", fault)
 
 
@@ -320,7 +322,7 @@ def _decode_header(data: bytes) -> _Header | None:
         return None
 
 
-def _read_start(segment: Path, key: bytes | None) -> LogPosition | Fault:
+def _read_start(segment: Path, key: bytes | None) -> LogPosition | LogFault:
     """Return the position at which a segment starts, or the reason why its header cannot be trusted."""
     try:
         with archives.open_file(segment) as stream:
@@ -328,7 +330,7 @@ def _read_start(segment: Path, key: bytes | None) -> LogPosition | Fault:
     except LogDamaged as error:
         return error.fault
     except OSError:
-        return Fault.DAMAGED
+        return LogFault.DAMAGED
 
 
 def _list_segments(folder: Path, timeline: int) -> list[Path]:
@@ -417,7 +419,7 @@ def read_log(
                     seen.add(segment.link)
                     if link != (segment.header.crc, segment.header.tag):
                         if link:
-                            yield LogDamaged(f"the segment before {file} is missing or truncated", Fault.GAP)
+                            yield LogDamaged(f"the segment before {file} is missing or truncated", LogFault.GAP)
                         yield segment.header.start
                     link = segment.link
                     for frame in segment.frames():
@@ -533,11 +535,13 @@ class LogWriter:
         unwanted = own[own.index(self._continued) + 1 :] if self._continued in own else own
         for timeline in list_timelines(folder):
             for file in _list_segments(folder, timeline):
-                if _read_start(file, self._key) is Fault.WRONG_KEY:
+                if _read_start(file, self._key) is LogFault.WRONG_KEY:
                     unwanted.append(file)
         target = folder / f"set-aside-{time.time_ns()}"
         for file in unwanted:
-            if _read_start(file, self._key) is not Fault.TORN:  # A full disk leaves such a file at each attempt.
+            if (
+                _read_start(file, self._key) is not LogFault.TORN
+            ):  # A full disk leaves such a file at each attempt.
                 target.mkdir(mode=0o700, exist_ok=True)
                 archives.move(file, target / file.name)
 

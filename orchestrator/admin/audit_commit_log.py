@@ -8,8 +8,8 @@ from nodes.common.hung_disk import within_timeout
 from nodes.common.location import LogLocation
 from nodes.core.process_names import GATEWAY
 from nodes.storage.commit_log import (
-    Fault,
     LogDamaged,
+    LogFault,
     list_timelines,
     read_head,
     read_log,
@@ -65,7 +65,7 @@ def check_commit_log(location: LogLocation, key: bytes, *, is_running: bool) -> 
     newest = max((position.timeline for position in positions.values()), default=0)
     for timeline in timelines:
         damage = _find_damage(folder, timeline, key)
-        if damage is None or damage.fault is Fault.TORN:
+        if damage is None or damage.fault is LogFault.TORN:
             continue
         if timeline < newest:
             warnings.append(f"{damage}. That timeline was abandoned, so you can delete {folder}/{timeline}.log*")

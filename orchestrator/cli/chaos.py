@@ -251,7 +251,7 @@ def clock(*, node: str, shift_s: float, for_s: float, output: str, folder: Clust
 
 
 def _inject(folder: ClusterFolder, output: str, for_s: float, **fields: object) -> None:
-    """Hold the lease of the `Fault` with these fields, and report its beginning and its end."""
+    """Hold the lease of the `NetworkFault` with these fields, and report its beginning and its end."""
 
     def announce(fault: dict[str, Any]) -> None:
         message = f"{fault['id']} {fault['text']}, for {for_s:g} s; Ctrl-C heals it"
@@ -287,7 +287,7 @@ def _parse_direction(_: click.Context, __: click.Parameter, value: str) -> tuple
 
 
 def _add_link_command(kind: FaultKind, summary: str, example: str, *options: click.Option) -> None:
-    """Add the command for one kind of network fault. Each option is named after the `Fault` field that it sets."""
+    """Add the command for one kind of network fault. Each option is named after the `NetworkFault` field that it sets."""
     help_text = f"""{summary}
 
     A and B can each be `gateway`, `client`, the name of a bank, or `*` for all of them. `A->B` stands for the data

@@ -25,7 +25,7 @@ from typing import cast
 import click
 
 from interbank.names import split_address
-from nodes.control.faults import Fault, FaultKind
+from nodes.control.faults import FaultKind, NetworkFault
 from orchestrator.config.links import Link
 
 _MAX_QUEUED_BYTES = 1024 * 1024
@@ -59,7 +59,7 @@ class Impairment:
 HEALTHY = Impairment()
 
 
-def combine(faults: Iterable[Fault], source: str, target: str) -> Impairment:
+def combine(faults: Iterable[NetworkFault], source: str, target: str) -> Impairment:
     """Return the combined effect of the faults on what ``source`` sends to ``target``."""
     active = [fault for fault in faults if fault.affects(source, target)]
     kinds = {fault.kind for fault in active}
@@ -195,7 +195,7 @@ class _Connection:
         self._connecting = asyncio.create_task(self._connect())
         self.caller_end = _Endpoint(self._to_server, self._to_caller, self._on_end_lost)
 
-    def set_faults(self, faults: list[Fault]) -> None:
+    def set_faults(self, faults: list[NetworkFault]) -> None:
         self._to_server.impair(combine(faults, self._link.caller, self._link.server))
         self._to_caller.impair(combine(faults, self._link.server, self._link.caller))
         if self._to_server.impairment.is_cut:
@@ -234,7 +234,7 @@ class Relay:
 
     def __init__(self) -> None:
         self.connections: set[_Connection] = set()
-        self._faults: list[Fault] = []
+        self._faults: list[NetworkFault] = []
         self._servers: list[asyncio.Server] = []
 
     async def listen(self, link: Link) -> None:
@@ -242,7 +242,7 @@ class Relay:
         loop = asyncio.get_running_loop()
         self._servers.append(await loop.create_server(partial(self._accept, link), *split_address(link.address)))
 
-    def set_faults(self, faults: Iterable[Fault]) -> None:
+    def set_faults(self, faults: Iterable[NetworkFault]) -> None:
         """Replace all faults."""
         self._faults = list(faults)
         for connection in list(self.connections):
@@ -270,7 +270,7 @@ async def _serve(links: Iterable[Link]) -> None:
     stdin = asyncio.StreamReader()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(stdin), sys.stdin)
     while line := await stdin.readline():
-        relay.set_faults(Fault(**fields) for fields in json.loads(line)["faults"])
+        relay.set_faults(NetworkFault(**fields) for fields in json.loads(line)["faults"])
     relay.close()
 
 

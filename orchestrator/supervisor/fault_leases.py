@@ -15,7 +15,7 @@ from typing import NamedTuple
 from nodes.common.files import atomic_write
 from nodes.control.client import Message
 from nodes.control.codes import EventCode
-from nodes.control.faults import ANY, Fault, FaultKind
+from nodes.control.faults import ANY, FaultKind, NetworkFault
 from orchestrator.supervisor.events import RecordEvent
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.process import HelperProcess
@@ -25,7 +25,7 @@ HEARTBEAT_S = 1.0
 
 
 class _Lease(NamedTuple):
-    fault: Fault
+    fault: NetworkFault
     ends_at_s: float
     healed: asyncio.Event
 
@@ -58,7 +58,7 @@ class FaultLeases:
         return [lease.describe() for lease in self._leases.values()]
 
     async def inject(self, fields: Message, for_s: float) -> AsyncGenerator[Message, None]:
-        """Inject the `Fault` with these fields, and yield it at every heartbeat. Closing the generator heals it.
+        """Inject the `NetworkFault` with these fields, and yield it at every heartbeat. Closing the generator heals it.
 
         Raises ValueError if there is no such link or process.
         """
@@ -76,7 +76,7 @@ class FaultLeases:
                 f"cannot set the clock of {fields['target'][:50]!r}; specify one of these processes: {known}"
             )
         self._last_id += 1
-        fault = Fault(f"f{self._last_id}", **fields)
+        fault = NetworkFault(f"f{self._last_id}", **fields)
         lease = self._leases[fault.id] = _Lease(fault, time.monotonic() + for_s, asyncio.Event())
         self._publish(fault, EventCode.FAULT_INJECTED, f"{fault}, for at most {for_s:.0f} s")
         # A timer, because a suspended client that reads no heartbeats would block this generator.
@@ -90,7 +90,7 @@ class FaultLeases:
             expiry.cancel()
             self.heal(fault.id, "its command has exited")
 
-    def heal(self, fault_id: str, cause: str = "healed") -> list[Fault]:
+    def heal(self, fault_id: str, cause: str = "healed") -> list[NetworkFault]:
         """End one fault, or all faults if ``fault_id`` is `ANY`, and return the faults that were ended."""
         faults = [lease.fault for lease in self._leases.values() if fault_id in (ANY, lease.fault.id)]
         for fault in faults:
@@ -101,7 +101,7 @@ class FaultLeases:
     def _proxy_message(self) -> Message:
         return {"faults": [asdict(lease.fault) for lease in self._leases.values()]}
 
-    def _publish(self, fault: Fault, event: EventCode, text: str) -> None:
+    def _publish(self, fault: NetworkFault, event: EventCode, text: str) -> None:
         node = fault.target if fault.source in (ANY, "client", "gateway") else fault.source
         self._record("" if node == ANY else node, event, f"{fault.id} {text}")
         if fault.kind == FaultKind.CLOCK:

@@ -14,7 +14,7 @@ from unittest.mock import patch
 import uvloop
 
 from interbank.names import split_address
-from nodes.control.faults import ANY, Fault, FaultKind
+from nodes.control.faults import ANY, FaultKind, NetworkFault
 from nodes.core.process_names import GATEWAY
 from orchestrator.config.links import Link
 from orchestrator.config.ports import reserve_port
@@ -94,8 +94,8 @@ async def _serve(round_trip_ms: int, pipe: Connection) -> None:
     relay = Relay()
     # uvloop's clock counts whole milliseconds. The relay would spin on a delay that ends just after a tick.
     there_s, back_s = (delay_ms / 1000 - 1e-6 for delay_ms in (round_trip_ms // 2, (round_trip_ms + 1) // 2))
-    there = Fault("there", FaultKind.DELAY, GATEWAY, ANY, delay_s=there_s)
-    relay.set_faults([there, Fault("back", FaultKind.DELAY, ANY, GATEWAY, delay_s=back_s)])
+    there = NetworkFault("there", FaultKind.DELAY, GATEWAY, ANY, delay_s=there_s)
+    relay.set_faults([there, NetworkFault("back", FaultKind.DELAY, ANY, GATEWAY, delay_s=back_s)])
     while True:
         await relay.listen(await asyncio.to_thread(pipe.recv))
         pipe.send(None)

@@ -17,7 +17,7 @@ _FIRST_USER_OID = 16384
 """PostgreSQL numbers the files of its own catalogs below this."""
 
 
-class Fault(StrEnum):
+class DatabaseFault(StrEnum):
     """What happens to one database."""
 
     DESTROYED = "destroyed"
@@ -35,7 +35,7 @@ class Disasters:
         self._random, self._bits = Random(f"{seed}/disasters"), Random(f"{seed}/bits")
         self._saved = 0
 
-    def strike(self) -> dict[str, Fault]:
+    def strike(self) -> dict[str, DatabaseFault]:
         """Keep a copy of each database for later rounds, cause a disaster, and return the faults by node."""
         random = self._random
         older = [number % _COPIES for number in range(self._saved)[1 - _COPIES :]]
@@ -46,23 +46,23 @@ class Disasters:
             shutil.rmtree(self._cluster.folder.state)
             if self._is_postgres:
                 self._saved = 0  # The copies were on the same server.
-            return dict.fromkeys(self._nodes, Fault.DESTROYED)
+            return dict.fromkeys(self._nodes, DatabaseFault.DESTROYED)
         if disaster == "standby":  # All databases go back to one moment, so they agree with each other.
-            faults, older = dict.fromkeys(self._nodes, Fault.AGED), [random.choice(older)]
+            faults, older = dict.fromkeys(self._nodes, DatabaseFault.AGED), [random.choice(older)]
         else:
-            possible = [fault for fault in Fault if older or fault is not Fault.AGED]
+            possible = [fault for fault in DatabaseFault if older or fault is not DatabaseFault.AGED]
             nodes = random.sample(self._nodes, random.randint(1, len(self._nodes)))
             faults = {node: random.choice(possible) for node in nodes}
         for node, fault in faults.items():
-            if fault is Fault.DESTROYED:
+            if fault is DatabaseFault.DESTROYED:
                 lose_database(self._cluster, node)
-            elif fault is Fault.AGED:
+            elif fault is DatabaseFault.AGED:
                 self._put_back(node, random.choice(older))
             else:
                 self._flip_bit(node)
         return faults
 
-    def destroy_all_but(self, survivors: Collection[str]) -> dict[str, Fault]:
+    def destroy_all_but(self, survivors: Collection[str]) -> dict[str, DatabaseFault]:
         """Destroy the other nodes' databases, and forget the old copies, whose timeline is about to end."""
         self._saved, lost = 0, [node for node in self._nodes if node not in survivors]
         if survivors:
@@ -70,7 +70,7 @@ class Disasters:
                 lose_database(self._cluster, node)
         else:
             shutil.rmtree(self._cluster.folder.state)
-        return dict.fromkeys(lost, Fault.DESTROYED)
+        return dict.fromkeys(lost, DatabaseFault.DESTROYED)
 
     def _copy_folder(self, node: str, copy: int) -> Path:
         return self._cluster.folder.root / "old-copies" / f"{node}-{copy}"

@@ -1,9 +1,9 @@
 """A short notation for the faults of the proxy."""
 
-from nodes.control.faults import Fault, FaultKind
+from nodes.control.faults import FaultKind, NetworkFault
 
 
 def fault(text, **amounts):
     """Return the fault of a text such as ``cut HDFC->gateway``."""
     kind, direction = text.split()
-    return Fault("f1", FaultKind(kind), *direction.split("->"), **amounts)
+    return NetworkFault("f1", FaultKind(kind), *direction.split("->"), **amounts)

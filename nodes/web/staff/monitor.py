@@ -73,7 +73,7 @@ class BalanceCheck(NamedTuple):
 
 
 @dataclass(slots=True)
-class Fault:
+class ObservedFault:
     """A process that is down or paused, or a network fault, whatever its cause.
 
     ``nodes`` are the affected nodes.
@@ -91,11 +91,11 @@ class History:
     def __init__(self) -> None:
         self.nodes: Nodes = []
         self.samples: deque[Sample] = deque(maxlen=_HISTORY_S)
-        self.faults: deque[Fault] = deque(maxlen=_FAULTS_MAX)
+        self.faults: deque[ObservedFault] = deque(maxlen=_FAULTS_MAX)
         self.gateway: Counters = {}
         """The counters of the gateway's leader; empty while none responds."""
         self.balance_check: BalanceCheck | None = None
-        self._active: dict[str, Fault] = {}
+        self._active: dict[str, ObservedFault] = {}
         self._have_served: set[str] = set()
         self._sampled: NodeStatus | None = None
 
@@ -140,14 +140,14 @@ class History:
             is_recovering = name in self._active and not node.is_ready
             if is_paused or is_recovering or (name in self._have_served and not node.is_responding):
                 state = "paused" if is_paused else "unresponsive" if node.state == "RUNNING" else "down"
-                current[name] = Fault(f"{name} {state}", {node.node}, now)
+                current[name] = ObservedFault(f"{name} {state}", {node.node}, now)
             elif node.is_ready:
                 self._have_served.add(name)
             if name in self._active and node.state in ("BACKOFF", "STARTING"):
                 self._active[name].label = f"{name} down"  # it may have been paused first
             for each in node.faults:
                 ends = {each["source"], each["target"]} - {GATEWAY}
-                current[each["id"]] = Fault(each["text"], ends, now)
+                current[each["id"]] = ObservedFault(each["text"], ends, now)
         for key in self._active.keys() - current.keys():
             self._active.pop(key).ended_at = now
         for key, fault in current.items():

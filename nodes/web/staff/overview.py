@@ -20,7 +20,7 @@ from nodes.presentation.status import (
 from nodes.web.customers.pages import live, page, render
 from nodes.web.customers.sessions import CurrentSession
 from nodes.web.staff.demo_load import DemoPayment
-from nodes.web.staff.monitor import Fault
+from nodes.web.staff.monitor import ObservedFault
 from nodes.web.staff.state import CurrentStaffConsole, StaffConsole
 
 _REFRESH_INTERVAL_S = 0.3
@@ -121,7 +121,7 @@ def _without_commands(warning: str) -> str:
     return re.split(r"[:;.,] (?:(?![:;.,] )[^`])*`", warning, maxsplit=1)[0]
 
 
-def _list_affected(console: StaffConsole, now: float) -> list[tuple[DemoPayment, Fault]]:
+def _list_affected(console: StaffConsole, now: float) -> list[tuple[DemoPayment, ObservedFault]]:
     """Pair each delayed payment with the first fault that affected it.
 
     The result is ordered by fault, newest first, and then by payment, oldest first.

@@ -22,7 +22,7 @@ from starlette.types import Receive, Scope, Send
 
 from interbank.errors import ClientError
 from interbank.names import USER_NAME_RULE, fold_user, is_user_name, payment_id_from_key
-from nodes.common.payment_triggers import ANYONE, NEXT_PAYMENT, Fault, Mark, PaymentTrigger, PaymentTriggers
+from nodes.common.payment_triggers import ANYONE, NEXT_PAYMENT, Mark, PaymentFault, PaymentTrigger, PaymentTriggers
 from nodes.core.models import IdempotencyKey
 from nodes.core.process_names import GATEWAY
 from nodes.http_api.openapi import KEY_HEADER
@@ -35,19 +35,19 @@ from orchestrator.lab.sandbox.state import CurrentSandbox, Sandbox
 router = APIRouter(prefix="/v1/test", route_class=JsonRoute)
 
 _HEADER, _STATUS_HEADER = "Test-Fault", "Test-Fault-Status"
-_NAMES = f"the faults are {', '.join(Fault)}"
+_NAMES = f"the faults are {', '.join(PaymentFault)}"
 _MOVES_MONEY = re.compile(
     r"/v1/(payments|refunds|authorizations|(authorizations|payment_requests)/.+/(capture|void)"
     r"|checkout/approve|test/payment_requests/.+/(approve|decline))"
 )
-_GATEWAY_CRASHES = Fault.GATEWAY_CRASHES_BEFORE_DECISION, Fault.GATEWAY_CRASHES_AFTER_DECISION
-_CRASHES = Fault.BANK_CRASHES_BEFORE_VOTE, Fault.BANK_CRASHES_AFTER_VOTE, *_GATEWAY_CRASHES
+_GATEWAY_CRASHES = PaymentFault.GATEWAY_CRASHES_BEFORE_DECISION, PaymentFault.GATEWAY_CRASHES_AFTER_DECISION
+_CRASHES = PaymentFault.BANK_CRASHES_BEFORE_VOTE, PaymentFault.BANK_CRASHES_AFTER_VOTE, *_GATEWAY_CRASHES
 _WHY_NOT = {
-    Fault.BANK_CRASHES_BEFORE_VOTE: "the gateway declined the payment without asking a bank",
-    Fault.BANK_TIMES_OUT: "the gateway declined the payment without asking a bank",
-    Fault.BANK_CRASHES_AFTER_VOTE: "the payment was declined",
-    Fault.WEBHOOK_DUPLICATED: "no enabled webhook endpoint subscribes to an event of this payment",
-    Fault.WEBHOOK_DELAYED: "no enabled webhook endpoint subscribes to an event of this payment",
+    PaymentFault.BANK_CRASHES_BEFORE_VOTE: "the gateway declined the payment without asking a bank",
+    PaymentFault.BANK_TIMES_OUT: "the gateway declined the payment without asking a bank",
+    PaymentFault.BANK_CRASHES_AFTER_VOTE: "the payment was declined",
+    PaymentFault.WEBHOOK_DUPLICATED: "no enabled webhook endpoint subscribes to an event of this payment",
+    PaymentFault.WEBHOOK_DELAYED: "no enabled webhook endpoint subscribes to an event of this payment",
 }
 """Why a fault does not fire although the payment was decided."""
 _NO_PAYMENT = "no new payment was made, because the request was rejected or its idempotency key was already used"
@@ -119,7 +119,7 @@ class NewFault(StrictModel):
 async def order_fault(request: Request, sandbox: CurrentSandbox, body: NewFault) -> dict[str, str]:
     """Order a fault in advance for an idempotency key or a user's next transaction, and return its `id`."""
     orders: Orders = request.app.state.orders
-    if body.fault not in list(Fault):
+    if body.fault not in list(PaymentFault):
         raise invalid_request(("fault", f"is unknown; {_NAMES}"))
     if bool(body.idempotency_key) == bool(body.user):
         raise invalid_request(("idempotency_key", "send either this field or user, but not both"))
@@ -132,7 +132,7 @@ async def order_fault(request: Request, sandbox: CurrentSandbox, body: NewFault)
     if orders.find_in_advance(*key):
         raise _already_ordered()
     order_id = f"flt_{uuid4().hex}"
-    order = orders.in_advance[order_id] = _Order(_trigger_for(sandbox, key, Fault(body.fault)), *key)
+    order = orders.in_advance[order_id] = _Order(_trigger_for(sandbox, key, PaymentFault(body.fault)), *key)
     order.watcher = asyncio.create_task(_watch_gateway(sandbox, order))
     order.reset()
     return {"id": order_id}
@@ -157,10 +157,10 @@ def refuse_bad_header(request: Request) -> Problem | None:
     """Return the error for a ``Test-Fault`` header that is invalid, or that does not apply to this request."""
     if not (names := request.headers.getlist(_HEADER)):
         return None
-    if len(names) > 1 or names[0] not in list(Fault):
+    if len(names) > 1 or names[0] not in list(PaymentFault):
         return invalid_request((_HEADER, f"must name exactly one fault; {_NAMES}"))
     if names[0] not in _faults_for(request):
-        rule = f"applies only to a request that moves money, or as {Fault.RESPONSE_LOST} to a new payment request"
+        rule = f"applies only to a request that moves money, or as {PaymentFault.RESPONSE_LOST} to a new payment request"
         return invalid_request((_HEADER, f"{rule}; {_NAMES}"))
     return None
 
@@ -193,11 +193,11 @@ def _may_be_paused(request: Request) -> bool:
     )
 
 
-def _faults_for(request: Request) -> list[Fault]:
+def _faults_for(request: Request) -> list[PaymentFault]:
     path = request.scope["path"] if request.method == "POST" else ""
     if path == "/v1/payment_requests":
-        return [Fault.RESPONSE_LOST]
-    return list(Fault) if _MOVES_MONEY.fullmatch(path) else []
+        return [PaymentFault.RESPONSE_LOST]
+    return list(PaymentFault) if _MOVES_MONEY.fullmatch(path) else []
 
 
 def _find_order(sandbox: Sandbox, request: Request) -> _Order | None:
@@ -215,7 +215,7 @@ def _find_order(sandbox: Sandbox, request: Request) -> _Order | None:
         raise _already_ordered()
     if not name:
         return found[0] if found else None
-    trigger = _trigger_for(sandbox, key, Fault(name))
+    trigger = _trigger_for(sandbox, key, PaymentFault(name))
     return orders.by_header.setdefault(trigger, _Order(trigger, *key))
 
 
@@ -229,7 +229,7 @@ def _initiator_of(request: Request) -> str:
     return getattr(request.state, "initiator", "") or claimed or "?"
 
 
-def _trigger_for(sandbox: Sandbox, key: IdempotencyKey, fault: Fault) -> PaymentTrigger:
+def _trigger_for(sandbox: Sandbox, key: IdempotencyKey, fault: PaymentFault) -> PaymentTrigger:
     return PaymentTriggers(sandbox.folder.failpoint_file(GATEWAY)).at(key, fault)
 
 
@@ -257,7 +257,7 @@ async def _armed(sandbox: Sandbox, order: _Order, payment_id: bytes) -> AsyncIte
             yield trigger
             await _wait_for(lambda: not trigger.has(Mark.UNREAD), _SENDER_TIMEOUT_S)
             # A bank may reach its failpoint after the client has the outcome.
-            if is_crash or (trigger.fault is Fault.BANK_TIMES_OUT and not trigger.has(Mark.FIRED)):
+            if is_crash or (trigger.fault is PaymentFault.BANK_TIMES_OUT and not trigger.has(Mark.FIRED)):
                 await sandbox.wait_until_ready()
         finally:
             order.has_fired, is_decided = trigger.has(Mark.FIRED), trigger.has(Mark.DECIDED)
@@ -289,7 +289,7 @@ async def _respond(send: Callable[[], Awaitable[Response]]) -> Response:
 def _report(order: _Order, response: Response, *, must_fire: bool) -> Response:
     if order.has_fired:
         response.headers[_STATUS_HEADER] = "fired"
-        return _NoResponse() if order.trigger.fault is Fault.RESPONSE_LOST else response
+        return _NoResponse() if order.trigger.fault is PaymentFault.RESPONSE_LOST else response
     if must_fire:
         raise order.not_fired(response)
     return response
@@ -297,7 +297,9 @@ def _report(order: _Order, response: Response, *, must_fire: bool) -> Response:
 
 async def _watch_gateway(sandbox: Sandbox, order: _Order) -> None:
     """Inject the fault when its payment reaches the gateway without having passed through the proxy."""
-    last_mark = Mark.FIRED if order.trigger.fault in (*_GATEWAY_CRASHES, Fault.RESPONSE_LOST) else Mark.DECIDED
+    last_mark = (
+        Mark.FIRED if order.trigger.fault in (*_GATEWAY_CRASHES, PaymentFault.RESPONSE_LOST) else Mark.DECIDED
+    )
     while order.is_waiting:
         await asyncio.sleep(_POLL_INTERVAL_S)
         async with order.lock:

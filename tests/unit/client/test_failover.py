@@ -16,7 +16,7 @@ from interbank.errors import NotStarted
 from interbank.names import PeerKind
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import payment_pb2_grpc
-from nodes.control.faults import Fault, FaultKind
+from nodes.control.faults import FaultKind, NetworkFault
 from nodes.rpc.context import Principal
 from nodes.rpc.interceptors.limits import Limits
 from nodes.rpc.server import NodeServer
@@ -39,7 +39,7 @@ class Replica(payment_pb2_grpc.PaymentServiceServicer):
         self.pair.calls += [(self.name, each) for each in ids]
         if self.pair.freezes_next:
             self.pair.freezes_next = False
-            self.pair.relay.set_faults([Fault("f1", FaultKind.PARTITION, "client", self.name)])
+            self.pair.relay.set_faults([NetworkFault("f1", FaultKind.PARTITION, "client", self.name)])
 
     async def Login(self, request, context):
         self.receive("login")

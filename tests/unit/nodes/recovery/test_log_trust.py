@@ -16,7 +16,7 @@ from nodes.core.hash_chain import ChainHead, ChainPage
 from nodes.core.records import LogPosition
 from nodes.recovery.replay import Heads, examine_logs, next_timeline
 from nodes.storage import commit_log
-from nodes.storage.commit_log import Commit, Fault, HeadFile, LogDamaged, LogWriter, read_heads, read_log
+from nodes.storage.commit_log import Commit, HeadFile, LogDamaged, LogFault, LogWriter, read_heads, read_log
 from nodes.storage.gateway_changes import RowChange, Session
 from nodes.telemetry.archives import Archiver, list_archives, list_files, open_file
 from orchestrator.admin import audit
@@ -111,7 +111,7 @@ def test_a_flipped_bit_anywhere_in_a_segment_ends_the_trusted_part_and_fails_the
     for index, segment in enumerate(extend(location, 4)):
         for offset in flips(segment):
             log = examine(location)
-            assert log.fault is Fault.DAMAGED or (index and log.fault is Fault.TORN), offset
+            assert log.fault is LogFault.DAMAGED or (index and log.fault is LogFault.TORN), offset
             assert log.length in (2 * index, 2 * index + 1)
             assert segment.name in check(location)[0][0]
     assert check(location) == ([], [])
@@ -154,28 +154,28 @@ def test_an_authenticated_log_is_trusted_only_up_to_a_forgery(location, forge, t
     other, segment = extend(location, 4, timeline=6)[-1], extend(location, 4)[-1]
     reframe(segment, forge(payloads(segment), payloads(other)))
     log = examine(location, unauthenticated=unauthenticated)
-    assert log.fault in (Fault.DAMAGED, Fault.TORN)
+    assert log.fault in (LogFault.DAMAGED, LogFault.TORN)
     assert (log.end, len(list(log.commits()))) == (at(trusted), trusted)
     assert check(location)[0]
 
 
 def test_each_reason_to_stop_has_its_own_fault(location):
     _, middle, current = extend(location, 6)
-    assert examine(location, key=OTHER_KEY).fault is Fault.WRONG_KEY
-    assert examine(location, at(7)).fault is Fault.BEHIND
-    assert examine(location, replace(at(3), head=ChainHead(3, 0, b"other"))).fault is Fault.DIVERGED
+    assert examine(location, key=OTHER_KEY).fault is LogFault.WRONG_KEY
+    assert examine(location, at(7)).fault is LogFault.BEHIND
+    assert examine(location, replace(at(3), head=ChainHead(3, 0, b"other"))).fault is LogFault.DIVERGED
     current.write_bytes(current.read_bytes()[:-1])
-    assert (examine(location).fault, examine(location).end) == (Fault.TORN, at(5))
+    assert (examine(location).fault, examine(location).end) == (LogFault.TORN, at(5))
     assert list(map(len, check(location))) == [0, 1]
     middle.unlink()
-    assert (examine(location).fault, examine(location).end) == (Fault.GAP, at(2))
-    assert (examine(location, at(3)).fault, examine(location, at(3)).continues) == (Fault.GAP, False)
+    assert (examine(location).fault, examine(location).end) == (LogFault.GAP, at(2))
+    assert (examine(location, at(3)).fault, examine(location, at(3)).continues) == (LogFault.GAP, False)
     assert check(location)[0]
 
 
 def test_a_lost_key_does_not_authenticate_a_log_that_was_signed_with_an_empty_key(location):
     extend(location, 1, key=b"")
-    assert (examine(location, key=None).fault, Heads([location], None).timeline) == (Fault.WRONG_KEY, 0)
+    assert (examine(location, key=None).fault, Heads([location], None).timeline) == (LogFault.WRONG_KEY, 0)
 
 
 def test_a_record_that_changes_after_its_verification_is_not_replayed(location):
@@ -223,7 +223,7 @@ def test_damage_before_the_copy_does_not_matter_even_in_the_same_segment(locatio
 def test_a_copy_is_not_continued_past_deleted_records_that_may_have_ended_its_sessions(location):
     extend(location, 4)[0].unlink()
     assert examine(location, at(2)).continues
-    assert examine(location, replace(at(2), serial=1)).fault is Fault.GAP
+    assert examine(location, replace(at(2), serial=1)).fault is LogFault.GAP
 
 
 def test_a_log_can_be_rotated_while_it_is_read(location):
@@ -308,7 +308,7 @@ def test_an_unauthenticated_log_is_read_only_on_request_until_the_gateway_has_re
     end = examine(used.location).end
     with used.running(key=OTHER_KEY):
         pass
-    assert (examine(used.location).fault, examine(used.location).length) == (Fault.WRONG_KEY, 0)
+    assert (examine(used.location).fault, examine(used.location).length) == (LogFault.WRONG_KEY, 0)
     assert list(map(len, check(used.location))) == [0, 1]
     for _ in ("before the gateway starts", "before its new log is complete"):
         log = examine(used.location, unauthenticated=True)

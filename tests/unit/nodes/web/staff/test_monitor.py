@@ -7,7 +7,7 @@ import pytest
 from nodes.common.tasks import cancel_all
 from nodes.control.codes import ReasonCode
 from nodes.control.node_status import Health, NodeSpec
-from nodes.web.staff.monitor import Fault, History, Monitor, Sample
+from nodes.web.staff.monitor import History, Monitor, ObservedFault, Sample
 from orchestrator.supervisor.control_server import serve_control_socket
 from orchestrator.supervisor.events import EventRecorder
 from tests.support.timing import until
@@ -61,7 +61,7 @@ def test_a_pause_a_kill_and_the_restart_are_one_fault_and_the_first_start_is_non
         process("SBI"),
     )
     history = observe(*([gateway(now), bank] for now, bank in enumerate(states)))
-    assert list(history.faults) == [Fault("SBI down", {"SBI"}, 2, 5)]
+    assert list(history.faults) == [ObservedFault("SBI down", {"SBI"}, 2, 5)]
 
 
 @pytest.mark.parametrize(

@@ -4,14 +4,14 @@ from types import SimpleNamespace
 
 from interbank.v1.payment_pb2 import PayRequest
 from nodes.web.staff.demo_load import DemoPayment
-from nodes.web.staff.monitor import Fault
+from nodes.web.staff.monitor import ObservedFault
 from nodes.web.staff.overview import _list_affected, _without_commands
 
 
 def test_missed_health_checks_do_not_displace_the_payments_that_a_kill_has_delayed():
     request = PayRequest(payer_account="alice@ICICI", payee_account="bob@HDFC")
-    kill = Fault("ICICI down", {"ICICI"}, 0, 1)
-    faults = [kill, *(Fault("gateway unresponsive", {"gateway"}, at, at + 1) for at in range(2, 20, 2))]
+    kill = ObservedFault("ICICI down", {"ICICI"}, 0, 1)
+    faults = [kill, *(ObservedFault("gateway unresponsive", {"gateway"}, at, at + 1) for at in range(2, 20, 2))]
     delayed = [DemoPayment(request, each.started_at, each.ended_at) for each in faults]
     console = SimpleNamespace(
         monitor=SimpleNamespace(faults=faults),
