@@ -1,7 +1,8 @@
 """Every process that serves, and the code that writes their databases. Nothing here reads cluster.yaml.
 
 `gateway`, `bank`, `http_api` and `web` are programs, which take their settings as command-line options. `recovery`
-rebuilds their databases, and the other packages are shared. docs/explanation/architecture.md has the map.
+rebuilds their databases, `node` runs the process of a gateway or a bank, and the other packages are shared.
+docs/explanation/architecture.md has the map.
 """
 
 import sys

@@ -1,6 +1,5 @@
-"""The process of a node. On PostgreSQL, the process is one of any number of replicas of that node.
+"""What a node needs to run as several replicas on PostgreSQL. The process itself is in `nodes.node`.
 
-- `node` handles start-up, leader election and shutdown.
 - `router` decides whether a call is served locally, forwarded to the leader, or held until there is a leader.
 - `forwarding` is a follower's connection to its leader.
 - `service` is the leader's end of that connection.

@@ -20,7 +20,7 @@ from nodes.core.models import Reason
 from nodes.gateway.registry.limits import ConfiguredLimits
 from nodes.gateway.registry.opening import AccountOpener
 from nodes.http_api.election import Election
-from nodes.replica.node import Node
+from nodes.node import Node
 from nodes.telemetry.disk import DiskMonitor
 from tests.support.statuses import codes_from
 

@@ -20,7 +20,7 @@ from nodes.common.tasks import cancel_all
 from nodes.core.registry import Bank
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.engine import PaymentEngine
-from nodes.replica.node import Term
+from nodes.node import Term
 from nodes.replica.probes import Prober
 from nodes.rpc.channels import guard_channel
 from nodes.rpc.server import NodeServer

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from nodes.common.errors import ConfigError
-from nodes.replica.node import Node
+from nodes.node import Node
 
 
 async def test_a_node_that_fails_stops_its_server_while_the_event_loop_is_still_running(tmp_path):
