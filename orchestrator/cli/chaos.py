@@ -287,7 +287,7 @@ def _parse_direction(_: click.Context, __: click.Parameter, value: str) -> tuple
 
 
 def _add_link_command(kind: FaultKind, summary: str, example: str, *options: click.Option) -> None:
-    """Add the command for one kind of network fault. Each option is named after the `NetworkFault` field that it sets."""
+    """Add the command for one kind of `NetworkFault`. Each option is named after the field that it sets."""
     help_text = f"""{summary}
 
     A and B can each be `gateway`, `client`, the name of a bank, or `*` for all of them. `A->B` stands for the data

@@ -58,7 +58,7 @@ class FaultLeases:
         return [lease.describe() for lease in self._leases.values()]
 
     async def inject(self, fields: Message, for_s: float) -> AsyncGenerator[Message, None]:
-        """Inject the `NetworkFault` with these fields, and yield it at every heartbeat. Closing the generator heals it.
+        """Inject this `NetworkFault`, and yield it at every heartbeat. Closing the generator heals it.
 
         Raises ValueError if there is no such link or process.
         """

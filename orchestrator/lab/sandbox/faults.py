@@ -160,7 +160,8 @@ def refuse_bad_header(request: Request) -> Problem | None:
     if len(names) > 1 or names[0] not in list(PaymentFault):
         return invalid_request((_HEADER, f"must name exactly one fault; {_NAMES}"))
     if names[0] not in _faults_for(request):
-        rule = f"applies only to a request that moves money, or as {PaymentFault.RESPONSE_LOST} to a new payment request"
+        lost = PaymentFault.RESPONSE_LOST
+        rule = f"applies only to a request that moves money, or as {lost} to a new payment request"
         return invalid_request((_HEADER, f"{rule}; {_NAMES}"))
     return None
 
