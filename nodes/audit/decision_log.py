@@ -1,4 +1,4 @@
-"""Checks the rules that span several decisions: follow-ups of all kinds, reservations and windows."""
+"""Checks the rules that span several decisions: follow-ons of all kinds, reservations and windows."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from interbank.money import format_money
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.effects import is_customer, reserved_by
-from nodes.audit.followups import NEED_REFERENCE, FollowupChecker
+from nodes.audit.follow_ons import NEED_REFERENCE, FollowOnChecker
 from nodes.audit.reconcile import Finding, Reconciliation
 from nodes.audit.windows import WindowChecker
 from nodes.core.models import Decision, Kind, Outcome
@@ -24,7 +24,7 @@ class DecisionLogChecker:
 
     def __init__(self, gateway: GatewayRecords, since: AuditCheckpoint, families: Grouping) -> None:
         self.windows = WindowChecker(gateway.windows, gateway.chain.start, since.windows)
-        self.followups = FollowupChecker(gateway, since, families)
+        self.follow_ons = FollowOnChecker(gateway, since, families)
         self._reserved = Counter({(bank, user): amount_minor for bank, user, amount_minor in since.authorized})
         """The open authorizations, by (bank, user)."""
 
@@ -36,7 +36,7 @@ class DecisionLogChecker:
     def feed(self, page: Sequence[Decision]) -> Iterator[Finding]:
         """Check the next page, and the windows that end before its last decision."""
         yield from self.windows.feed(page)
-        self.followups.feed(page)
+        self.follow_ons.feed(page)
         committed, plain = Outcome.COMMITTED, Kind.PAYMENT
         for decision in page:
             transaction = decision.transaction
@@ -51,9 +51,9 @@ class DecisionLogChecker:
                     )
 
     def finish(self) -> Iterator[Finding]:
-        """Check the remaining windows, the settlements and the follow-ups."""
+        """Check the remaining windows, the settlements and the follow-ons."""
         yield from self.windows.finish()
-        yield from self.followups.finish()
+        yield from self.follow_ons.finish()
 
     def check_reservations(self, bank: BankRecords, reconciliation: Reconciliation) -> Iterator[Finding]:
         """Compare the money that a bank has reserved with the open authorizations at the gateway.

@@ -312,7 +312,7 @@ def _split_at_barriers(events: list[Event]) -> Iterator[list[Event]]:
 
 
 async def _load(state: BankState, messages: list[Received], now_us: int) -> None:
-    """Load the accounts, journal entries and follow-ups that the messages need, and start a batch with them.
+    """Load the accounts, journal entries and follow-ons that the messages need, and start a batch with them.
 
     Nothing has to be loaded for a decision on a transaction that has a hold.
     """
@@ -328,14 +328,14 @@ async def _load(state: BankState, messages: list[Received], now_us: int) -> None
     recorded = await state.store.load_entries(keys) if keys else {}
     if recorded:
         failpoint("bank.message.duplicate")
-    followups = {}
+    follow_ons = {}
     if references := {transaction.reference for transaction in transactions if transaction.reference}:
         mandates = {transaction.mandate for transaction in transactions if transaction.mandate}
         recorded |= await state.store.load_entries(references | mandates)
-        followups = await state.store.load_followups(references.union(map(end_key, mandates)))
+        follow_ons = await state.store.load_follow_ons(references.union(map(end_key, mandates)))
     if users := [transaction.payee for transaction in transactions if transaction.kind is _OPEN]:
         recorded |= await _load_for_opening(state, users)
-    state.participant.start_batch(recorded, now_us, followups)
+    state.participant.start_batch(recorded, now_us, follow_ons)
 
 
 async def _load_for_opening(state: BankState, users: list[str]) -> dict[IdempotencyKey, Entry]:

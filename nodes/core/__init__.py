@@ -16,7 +16,7 @@ The glossary in docs/reference/glossary.md defines the terms. The main modules a
     own_ledger        the participant for a bank that keeps its balances in the institution's own ledger
     transfers         the transfers that each kind of transaction makes in an institution's own ledger
     outbox            the queue of those transfers, and the check that the ledger has applied them
-    followups         refunds, and the capture, void and expiry of an authorization
+    follow_ons        refunds, and the capture, void and expiry of an authorization
     payment_requests  a merchant's request for money, and its approval, cancellation and expiry
     mandates          a payer's permission for a merchant to make charges, with its limits and revocation
     clocks            the detection of wrong clocks, and the time that a process may rely on
@@ -48,7 +48,7 @@ the participant both process events in *batches*. The code that drives them (`no
 `nodes.bank.batch`) has five duties, and the protocol is correct only if it fulfils all of them:
 
 1. **Load first.** Pass in the stored record for each idempotency key and each reference in the batch, and the
-   follow-ups of each reference. The rules see the database only through their arguments.
+   follow-ons of each reference. The rules see the database only through their arguments.
 2. **Commit before sending.** Make the records of a batch durable in one database transaction (group commit)
    before sending any reply, vote or decision. Only prepares may be sent earlier, because they depend on
    nothing but the epoch, which is already durable. While the commit is in progress, the in-memory state of the

@@ -66,7 +66,7 @@ class Traits(Struct, frozen=True, kw_only=True):
     refers_to: Literal[
         "nothing", "request", "request, if any", "transfer", "authorization", "debt", "allowance", "end of mandate"
     ]
-    """What the transaction's reference identifies. This selects the rule in `nodes.core.followups`."""
+    """What the transaction's reference identifies. This selects the rule in `nodes.core.follow_ons`."""
     amount: Literal["positive", "zero", "zero or positive"]
     """The amounts that may commit."""
     blocked_by: Literal["freeze or closure", "closure", "nothing"]
@@ -233,9 +233,9 @@ ORDERED_BY_GATEWAY = _where(lambda traits: traits.ordered_by == "gateway")
 
 # -- by reference ---------------------------------------------------------------
 
-FOLLOWUPS = _where(lambda traits: traits.refers_to != "nothing")
+FOLLOW_ONS = _where(lambda traits: traits.refers_to != "nothing")
 """The kinds that may have a reference."""
-NEED_REFERENCE = FOLLOWUPS - _where(lambda traits: traits.refers_to == "request, if any")
+NEED_REFERENCE = FOLLOW_ONS - _where(lambda traits: traits.refers_to == "request, if any")
 REQUEST_ENDINGS = _where(lambda traits: traits.refers_to in ("request", "request, if any"))
 APPROVALS = REQUEST_ENDINGS - GATEWAY_ONLY
 """The kinds that approve a payment request when they refer to one."""

@@ -142,7 +142,7 @@ class OwnLedgerParticipant(Participant):
         """Return the attempts that have a hold, followed by the attempts that are waiting for the ledger.
 
         The waiting attempts are included so that the bank learns if the gateway has given up on one of them.
-        Otherwise, that attempt would go on to place a hold, which would block other follow-ups until the next
+        Otherwise, that attempt would go on to place a hold, which would block other follow-ons until the next
         inquiry.
         """
         return [*super().in_doubt(), *(waiting.hold.attempt for waiting in self._waiting.values())]

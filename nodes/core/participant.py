@@ -29,7 +29,7 @@ Once its YES vote is durable, a bank never ends the attempt on its own. The atte
 the bank keeps asking the gateway for the decision. Every check that could decline a transaction runs before the
 YES vote, so a commit cannot fail.
 
-A bank checks each follow-up, such as a refund (`nodes.core.followups`), against its own journal, even though the
+A bank checks each follow-on, such as a refund (`nodes.core.follow_ons`), against its own journal, even though the
 gateway has already checked it.
 
 tests/unit/nodes/core/test_participant.py tests the table row by row.
@@ -40,7 +40,7 @@ from types import MappingProxyType
 
 from msgspec.structs import replace
 
-from nodes.core.followups import Followups, add_followup, check_deadline, check_followup
+from nodes.core.follow_ons import FollowOns, add_follow_on, check_deadline, check_follow_on
 from nodes.core.kinds import (
     ACCOUNT_OPERATIONS,
     APPROVALS,
@@ -104,7 +104,7 @@ class Participant:
         self._has_own_ledger = has_own_ledger
         self.ledger = ledger
         self._recorded: dict[IdempotencyKey, Entry] = {}
-        self._followups: dict[IdempotencyKey, Followups] = {}
+        self._follow_ons: dict[IdempotencyKey, FollowOns] = {}
         self._now_us = 0
 
     def missing_accounts(self, transactions: Collection[Transaction]) -> set[str]:
@@ -118,18 +118,18 @@ class Participant:
         self,
         recorded: Mapping[IdempotencyKey, Entry],
         now_us: int,
-        followups: Mapping[IdempotencyKey, Followups] = MappingProxyType({}),
+        follow_ons: Mapping[IdempotencyKey, FollowOns] = MappingProxyType({}),
     ) -> None:
         """Begin a batch, given the current time and the stored records that its messages need.
 
         ``recorded`` must contain the newest journal entry for each idempotency key and each reference in the
-        batch, and ``followups`` must contain the stored follow-ups of each reference.
+        batch, and ``follow_ons`` must contain the stored follow-ons of each reference.
 
-        For a charge or a termination, also include the entry that granted the mandate and the follow-ups of the
+        For a charge or a termination, also include the entry that granted the mandate and the follow-ons of the
         mandate's `end_key`. For an OPEN, also include the account's opening balance if it was recorded without a
         payment ID, as a roll-forward may do.
         """
-        self._recorded, self._followups = dict(recorded), dict(followups)
+        self._recorded, self._follow_ons = dict(recorded), dict(follow_ons)
         self._now_us = now_us
 
     def in_doubt(self) -> list[AttemptKey]:
@@ -256,7 +256,7 @@ class Participant:
         transaction, reference = prepare.transaction, hold.reference
         if reference is None:
             return Reason.NONE
-        original, earlier = self._recorded.get(hold.mandate or reference), self._followups.get(reference)
+        original, earlier = self._recorded.get(hold.mandate or reference), self._follow_ons.get(reference)
         if hold.kind is not Kind.SETTLEMENT and hold.kind not in APPROVALS:
             accounts = [hold.debit_account, hold.credit_account]
             if hold.kind is Kind.REFUND:
@@ -267,14 +267,14 @@ class Participant:
         accepted_at_us = prepare.consent.accepted_at_us if prepare.consent else 0
         if hold.kind is Kind.EXPIRY and check_deadline(hold.kind, original, accepted_at_us):
             return Reason.NOT_AUTHORIZED
-        if reason := self._check_mandate(hold, original, accepted_at_us) or check_followup(
+        if reason := self._check_mandate(hold, original, accepted_at_us) or check_follow_on(
             transaction, original, earlier
         ):
             return reason
-        # The gateway holds back a follow-up that could conflict with others in flight. Any conflicting holds must
+        # The gateway holds back a follow-on that could conflict with others in flight. Any conflicting holds must
         # therefore belong to attempts that are still in doubt from an earlier epoch.
         held_minor = self.ledger.referring.get(reference)
-        if held_minor and check_followup(transaction, original, add_followup(earlier, hold.kind, held_minor)):
+        if held_minor and check_follow_on(transaction, original, add_follow_on(earlier, hold.kind, held_minor)):
             return Reason.ABORTED_BY_BANK
         return Reason.NONE
 
@@ -290,7 +290,7 @@ class Participant:
             return Reason.NONE
         if grant is None or grant.mandate_terms is None or not 0 < accepted_at_us < ENDS_AT_MAX_US:
             return Reason.NOT_AUTHORIZED
-        if end_key(grant.key) in self._followups:
+        if end_key(grant.key) in self._follow_ons:
             return Reason.MANDATE_REVOKED
         if hold.reference != allowance_key(grant.key, grant.mandate_terms, accepted_at_us):
             return Reason.NOT_AUTHORIZED
@@ -354,8 +354,8 @@ class Participant:
                 return _contradiction(message, f"held by epoch {hold.epoch}")
             self.ledger.post(hold)
             if reference := hold.reference:
-                earlier = self._followups.get(reference)
-                self._followups[reference] = add_followup(earlier, hold.kind, hold.amount_minor)
+                earlier = self._follow_ons.get(reference)
+                self._follow_ons[reference] = add_follow_on(earlier, hold.kind, hold.amount_minor)
             self._record(_posted_entry(hold, self.ledger.last_sequence + 1, self._now_us))
         elif message.epoch >= hold.epoch:
             self.ledger.release(hold)

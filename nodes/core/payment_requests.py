@@ -6,8 +6,8 @@ A request is open until one of three things happens:
     open -> cancelled   The merchant cancels it, or an operator does so by securing the merchant's account.
     open -> expired     The gateway expires it. From the deadline on, no approval or cancellation can start.
 
-A request is stored as a decision in which no bank takes part. Its approval, cancellation and expiry are follow-ups
-(`nodes.core.followups`). Exactly one of them commits, because each waits while another is in flight. The decision
+A request is stored as a decision in which no bank takes part. Its approval, cancellation and expiry are follow-ons
+(`nodes.core.follow_ons`). Exactly one of them commits, because each waits while another is in flight. The decision
 that commits an approval is therefore also the record that the request is paid. The banks store which request an
 approval refers to, and decline a second approval of the same request.
 
@@ -37,7 +37,7 @@ _UNPAID = {Kind.CANCELLATION: Reason.REQUEST_CANCELLED, Kind.REQUEST_EXPIRY: Rea
 
 
 def closed_reason(ended_by: Kind) -> Reason:
-    """Return the reason to decline further follow-ups of a request that was ended by the kind ``ended_by``."""
+    """Return the reason to decline further follow-ons of a request that was ended by the kind ``ended_by``."""
     return _UNPAID.get(ended_by, Reason.REQUEST_ALREADY_PAID)
 
 

@@ -22,7 +22,7 @@ from nodes.common.local_time import format_with_offset
 from nodes.common.progress import Progress
 from nodes.core.display_names import DisplayName
 from nodes.core.hash_chain import ChainHead, HashChain
-from nodes.core.kinds import CUSTOMER_TRANSFERS, FOLLOWUPS, GATEWAY_ONLY, MANDATE_ENDINGS, STATUS_CHANGES
+from nodes.core.kinds import CUSTOMER_TRANSFERS, FOLLOW_ONS, GATEWAY_ONLY, MANDATE_ENDINGS, STATUS_CHANGES
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, new_gateway_id
 from nodes.core.process_names import GATEWAY
 from nodes.core.records import RECORDS_PAGE, LogPosition
@@ -57,7 +57,7 @@ from nodes.storage.registry_tables import DISPLAY_NAME, RegistryWrites
 END_OF_BACKUP = -1
 """The target of a step back to the last record of the newest backup, in place of a time."""
 
-_ENDINGS = (GATEWAY_ONLY & FOLLOWUPS) | MANDATE_ENDINGS | {Kind.VOID}
+_ENDINGS = (GATEWAY_ONLY & FOLLOW_ONS) | MANDATE_ENDINGS | {Kind.VOID}
 """The kinds that withdraw somebody's right to be paid. An authorization that has expired will expire again."""
 _USER_TABLES = "password", DISPLAY_NAME, "registered_file", WEBHOOK_ENDPOINT
 """The unchained tables that cannot be derived from the hash chain. Each of their rows belongs to a user."""
@@ -228,7 +228,7 @@ async def _repeat_withdrawals(store: GatewayStore, latest: GatewayStore, after: 
             elif transaction.kind in _ENDINGS and transaction.reference:
                 endings.setdefault(transaction.reference, decision)
         subjects = {key: ending.transaction.mandate or key for key, ending in endings.items()}
-        known, ended = await store.load_decisions(set(subjects.values())), await store.load_followups(endings)
+        known, ended = await store.load_decisions(set(subjects.values())), await store.load_follow_ons(endings)
         await _append(
             store, [endings[key] for key in endings if subjects[key] in known and key not in ended], result
         )

@@ -18,7 +18,7 @@ lost settlement windows, `recover_windows` restores enough to prevent a debt fro
 `nodes.core.replay` succeeds because the money that a transaction spends arrived through earlier
 decisions. Rebuilt decisions must have the same property. Timestamps cannot guarantee it, so `_merge_journals`
 derives the order from the banks' journals. This order also places each original transaction before its
-follow-ups, because a bank does not accept a follow-up until it has posted the original.
+follow-ons, because a bank does not accept a follow-on until it has posted the original.
 """
 
 from collections import Counter

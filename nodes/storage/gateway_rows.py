@@ -1,4 +1,4 @@
-"""Converts the gateway's rows that are not plain records: due follow-ups, totals and settlement windows."""
+"""Converts the gateway's rows that are not plain records: due follow-ons, totals and settlement windows."""
 
 from collections.abc import Iterable, Sequence
 from zlib import crc32

@@ -1,4 +1,4 @@
-"""Finds a follow-up's origin: the payment, charge or authorization at the start of its chain of references."""
+"""Finds a follow-on's origin: the payment, charge or authorization at the start of its chain of references."""
 
 from collections.abc import Collection, Iterable
 from typing import Protocol
@@ -20,7 +20,7 @@ class DecisionSource(Protocol):
 async def load_origins(
     store: DecisionSource, transactions: Iterable[Transaction]
 ) -> dict[IdempotencyKey, Transaction]:
-    """Map the key of each follow-up to the payment, charge or authorization from which it ultimately derives."""
+    """Map the key of each follow-on to the payment, charge or authorization from which it ultimately derives."""
     origins = {transaction.key: transaction for transaction in transactions if transaction.kind in INHERITING}
     for _ in range(_ORIGIN_DISTANCE_MAX):
         references = {key: it.reference for key, it in origins.items() if it.kind in INHERITING and it.reference}

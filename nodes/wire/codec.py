@@ -325,7 +325,7 @@ def hold_from_proto(message: pb.BankTransaction) -> Hold:
 
 
 def reference_to_proto(reference: IdempotencyKey) -> pb.PaymentKey:
-    """Encode the idempotency key of the transaction that a follow-up refers to."""
+    """Encode the idempotency key of the transaction that a follow-on refers to."""
     payment_id, initiator = reference
     return pb.PaymentKey(payment_id=payment_id, payer=initiator)
 

@@ -31,7 +31,7 @@ def read_latest(folder: ClusterFolder, count: int, user: str = "") -> list[dict[
 def fetch_latest(config: ClusterConfig, count: int, user: str = "", reference: str = "") -> list[dict[str, Any]]:
     """Return the latest payments as `read_latest` does, but query the gateway instead of reading the log.
 
-    The results omit the epoch and the terms of follow-ups. If ``user`` is given, they come from that user's
+    The results omit the epoch and the terms of follow-ons. If ``user`` is given, they come from that user's
     history, which does not include declined payments to the user. A ``reference`` selects the payments whose
     receipts show it. Raises `ClientError`.
     """

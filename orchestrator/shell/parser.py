@@ -147,7 +147,7 @@ class Authorize:
 
 
 @dataclass(frozen=True)
-class FollowUp:
+class FollowOn:
     """Refund, capture or void a transaction, or charge a mandate.
 
     ``original`` is a transaction ID or the user's own idempotency key. It can also identify a payment request,
@@ -330,7 +330,7 @@ class MenuChoice:
     number: int
 
 
-Order = Pay | Authorize | FollowUp
+Order = Pay | Authorize | FollowOn
 """The commands that start a single transaction."""
 CheckoutCommand = CreateRequest | ShowRequest | CancelRequest | ListRequests | ListMandates | RevokeMandate
 Command = (
@@ -339,7 +339,7 @@ Command = (
     | Pay
     | PayFile
     | Authorize
-    | FollowUp
+    | FollowOn
     | Approve
     | CheckoutCommand
     | CancelPayment
@@ -526,7 +526,7 @@ def _parse_pay_file(words: list[str]) -> Command:
     )
 
 
-def _parse_followup(verb: str, words: list[str]) -> Command:
+def _parse_follow_on(verb: str, words: list[str]) -> Command:
     names = ("memo", "id", "of", "--force")
     amount = list(takewhile(lambda word: word.lower() not in names, words[1:]))
     if not words or (amount and verb == "void"):
@@ -535,7 +535,7 @@ def _parse_followup(verb: str, words: list[str]) -> Command:
     payer = parse_user(options["of"]) if "of" in options else ""
     key = _parse_id_option(options)
     part = _join_amount(amount) if amount else None  # an empty text is an invalid amount, not the whole
-    return FollowUp(verb, _parse_key(words[0]), part, payer, options.get("memo", ""), key, "--force" in options)
+    return FollowOn(verb, _parse_key(words[0]), part, payer, options.get("memo", ""), key, "--force" in options)
 
 
 def _parse_charge(words: list[str]) -> Command:
@@ -545,7 +545,7 @@ def _parse_charge(words: list[str]) -> Command:
         raise ParseError('write: charge MANDATE AMOUNT [memo "..."] [id KEY]')
     options = _parse_options(words[1 + len(amount) :], names, "the mandate and the amount")
     memo, key = options.get("memo", ""), _parse_id_option(options)
-    return FollowUp("charge", _parse_key(words[0]), _join_amount(amount), "", memo, key, "--force" in options)
+    return FollowOn("charge", _parse_key(words[0]), _join_amount(amount), "", memo, key, "--force" in options)
 
 
 def _parse_approve(words: list[str]) -> Command:
@@ -791,7 +791,7 @@ _PARSERS: dict[str, Callable[[list[str]], Command]] = {
     "logout": _parse_logout,
     "balance": _parse_balance,
     **{verb: partial(_parse_pay, verb) for verb in ("pay", "authorize")},
-    **{verb: partial(_parse_followup, verb) for verb in ("refund", "capture", "void")},
+    **{verb: partial(_parse_follow_on, verb) for verb in ("refund", "capture", "void")},
     "pay-file": _parse_pay_file,
     "approve": _parse_approve,
     "request": _parse_request,

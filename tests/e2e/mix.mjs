@@ -66,7 +66,7 @@ function move(from, to, amount) {
   balances[to].posted += amount;
 }
 
-// Returns the reason for which the gateway must decline a follow-up, if there is one.
+// Returns the reason for which the gateway must decline a follow-on, if there is one.
 function objection(method, original, amount) {
   if (method === "Refund") {
     if (!original.paid) return "NOT_REFUNDABLE";

@@ -278,7 +278,7 @@ def test_every_page_shows_how_an_order_has_ended(alice, shop, console, key, endi
     assert (receipt in page, "can take up to" in page) == (True, False)
 
 
-def test_follow_ups_inherit_the_references_of_their_order_everywhere(alice, shop, api, console, key):
+def test_follow_ons_inherit_the_references_of_their_order_everywhere(alice, shop, api, console, key):
     start = shop.events_page("now").cursor
     request = ask(shop, key, capture="manual", description="Tea", end_to_end_id=key, mandate=TERMS)
     approval = approve(alice, request)
@@ -289,9 +289,9 @@ def test_follow_ups_inherit_the_references_of_their_order_everywhere(alice, shop
     order = [it.transaction_id for it in (refund, capture, approval)]
 
     events = [event.payment for event in shop.events(start) if event.payment.transaction_id in order[:2]]
-    for followup in (capture, refund, *events, alice.payment(refund.transaction_id)):
-        references = followup.request_id, followup.end_to_end_id, followup.description, followup.mandate_id
-        assert (references, followup.is_charge) == ((request.request_id, key, "Tea", approval.mandate_id), False)
+    for follow_on in (capture, refund, *events, alice.payment(refund.transaction_id)):
+        references = follow_on.request_id, follow_on.end_to_end_id, follow_on.description, follow_on.mandate_id
+        assert (references, follow_on.is_charge) == ((request.request_id, key, "Tea", approval.mandate_id), False)
     assert (len(events), charge_refund.mandate_id, charge_refund.is_charge) == (2, approval.mandate_id, False)
 
     def listed(client, **conditions):

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from interbank.blocking import run_without_loop
 from nodes.core import mandates
 from nodes.core.coordinator import Answer, Decided, Superseded
-from nodes.core.followups import refund_of
+from nodes.core.follow_ons import refund_of
 from nodes.core.models import Kind, MandateTerms, Period, Reason, RequestTerms, Transaction
 from nodes.core.payment_requests import approval_of, cancellation_of, request_expiry_of
 from nodes.gateway.actions.expiry import due_expiries
@@ -57,7 +57,7 @@ def reason_of(answer: Answer) -> Reason:
     return answer.decision.reason if isinstance(answer, Decided) else answer.reason
 
 
-def follow_up(cluster: InProcessCluster) -> list[Kind]:
+def follow_on(cluster: InProcessCluster) -> list[Kind]:
     """Do what is due, as the gateway would, and return the kinds that committed."""
     due = [each for each, _ in run_without_loop(due_expiries(cluster.gateway, cluster.now_us))]
     return [each.kind for each in due if not reason_of(cluster.submit(each))]
@@ -102,7 +102,7 @@ def assert_checkout_behaves_like(history: SimpleNamespace, folder: Path) -> None
         (charge(cluster, history.active, 40), Reason.NONE),
     ]
     assert [reason_of(cluster.submit(each)) for each, _ in expected] == [reason for _, reason in expected]
-    assert follow_up(cluster) == [Kind.TERMINATION]
+    assert follow_on(cluster) == [Kind.TERMINATION]
     assert reason_of(cluster.submit(approval(history.open))) is Reason.NONE
     cluster.now_us = DEADLINE_US
     assert run_without_loop(due_expiries(cluster.gateway, cluster.now_us)) == []

@@ -10,7 +10,7 @@ from uuid import uuid4
 from msgspec.structs import replace
 
 from interbank.blocking import run_without_loop
-from nodes.core.followups import capture_of, expiry_of, refund_of, void_of
+from nodes.core.follow_ons import capture_of, expiry_of, refund_of, void_of
 from nodes.core.kinds import WITHOUT_POSTING
 from nodes.core.ledger import AccountStatus
 from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Reason, Transaction

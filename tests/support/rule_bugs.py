@@ -4,9 +4,9 @@ from collections import defaultdict
 
 from msgspec.structs import replace
 
-from nodes.core import coordinator, followups, ledger, mandates
+from nodes.core import coordinator, follow_ons, ledger, mandates
 from nodes.core.coordinator import Coordinator
-from nodes.core.followups import capture_of, expiry_of, refund_of, void_of
+from nodes.core.follow_ons import capture_of, expiry_of, refund_of, void_of
 from nodes.core.models import Kind, Period
 from nodes.core.participant import Participant
 from nodes.core.settlement import Window, Windows
@@ -50,7 +50,7 @@ OVERDRAWN = "the charges of its period add up to ₹1.20, which exceeds the limi
 @exposes(
     "one unit too many per charge",
     "the charge is ₹0.61",
-    (followups, "check_charge", "per_charge_minor:", "per_charge_minor + 1:"),
+    (follow_ons, "check_charge", "per_charge_minor:", "per_charge_minor + 1:"),
 )
 def charges_above_the_limit(cluster):
     cluster.submit(charge(cluster, grant(cluster), 61))
@@ -59,12 +59,12 @@ def charges_above_the_limit(cluster):
 @exposes(
     "one unit too many per period",
     "add up to ₹1.01",
-    (followups, "check_charge", "per_period_minor:", "per_period_minor + 1:"),
+    (follow_ons, "check_charge", "per_period_minor:", "per_period_minor + 1:"),
 )
 @exposes(
     "ignores earlier charges",
     "add up to ₹1.01",
-    (followups, "check_charge", "charged_minor + amount_minor", "amount_minor"),
+    (follow_ons, "check_charge", "charged_minor + amount_minor", "amount_minor"),
 )
 def charges_above_the_allowance(cluster):
     granted = grant(cluster)
@@ -126,7 +126,7 @@ def backdates_an_anchored_mandate(cluster):
 @exposes(
     "lets a mandate last a day longer",
     "mandate had expired",
-    (followups, "has_expired", "<= now_us", "<= now_us - 86_400_000_000"),
+    (follow_ons, "has_expired", "<= now_us", "<= now_us - 86_400_000_000"),
 )
 def charges_after_the_end(cluster):
     charge_at(cluster, replace(TERMS, ends_at_us=HOUR_US), "1970-01-01T01:00Z")
@@ -146,7 +146,7 @@ def charges_after_a_revocation(cluster):
 @exposes(
     "lets anybody charge",
     "was not ordered by the merchant",
-    (followups, "_check_mandate_use", "transaction.initiator != merchant", "False"),
+    (follow_ons, "_check_mandate_use", "transaction.initiator != merchant", "False"),
 )
 def charges_as_a_stranger(cluster):
     cluster.submit(replace(charge(cluster, grant(cluster), 1), other_initiator="eve"))
@@ -158,12 +158,12 @@ def charges_as_a_stranger(cluster):
 @exposes(
     "refunds one unit too many",
     "add up to ₹1.01",
-    (followups, "_check_refund", "<= refundable_minor", "<= 1 + refundable_minor"),
+    (follow_ons, "_check_refund", "<= refundable_minor", "<= 1 + refundable_minor"),
 )
 @exposes(
     "ignores earlier refunds",
     "add up to ₹1.01",
-    (followups, "refundable_minor", "if earlier else", "if False else"),
+    (follow_ons, "refundable_minor", "if earlier else", "if False else"),
 )
 def refunds_too_much(cluster):
     submit(cluster, paid := payment(100), *(refund_of(paid, new_id(), minor) for minor in (60, 40, 1)))
@@ -173,7 +173,7 @@ def refunds_too_much(cluster):
     "refunds the authorized amount",
     "limit of ₹0.20",
     (
-        followups,
+        follow_ons,
         "refundable_minor",
         "original.amount_minor -",
         "original.amount_minor + original.released_minor -",
@@ -187,7 +187,7 @@ def refunds_more_than_was_captured(cluster):
 @exposes(
     "refunds an authorization",
     "not refundable",
-    (followups, "_check_refund", "REFUNDABLE:", "REFUNDABLE | {Kind.AUTHORIZATION}:"),
+    (follow_ons, "_check_refund", "REFUNDABLE:", "REFUNDABLE | {Kind.AUTHORIZATION}:"),
 )
 def refunds_what_was_never_paid(cluster):
     submit(cluster, reserved := authorization(50), refund_of(reserved, new_id(), 5))
@@ -196,13 +196,13 @@ def refunds_what_was_never_paid(cluster):
 @exposes(
     "captures more than was authorized",
     "its amount is ₹0.51",
-    (followups, "_check_ending", "== original", ">= original"),
+    (follow_ons, "_check_ending", "== original", ">= original"),
 )
 def captures_too_much(cluster):
     submit(cluster, authorization(70), reserved := authorization(50), capture_of(reserved, new_id(), 51))
 
 
-@exposes("captures after a void", "already voided", (followups, "_check_ending", "if earlier:", "if False:"))
+@exposes("captures after a void", "already voided", (follow_ons, "_check_ending", "if earlier:", "if False:"))
 def ends_an_authorization_twice(cluster):
     reserved = authorization(50)
     submit(
@@ -236,7 +236,7 @@ def approves_late(cluster):
 @exposes(
     "pays a request twice",
     "already paid",
-    (followups, "closed_reason", "Reason.REQUEST_ALREADY_PAID", "Reason.NONE"),
+    (follow_ons, "closed_reason", "Reason.REQUEST_ALREADY_PAID", "Reason.NONE"),
 )
 def approves_twice(cluster):
     submit(cluster, asked := request(10), approval(asked), approval(asked))

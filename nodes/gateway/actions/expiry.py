@@ -11,7 +11,7 @@ from nodes.common.clock import clock
 from nodes.common.polling import until_tick_s
 from nodes.core.consent import fingerprint
 from nodes.core.coordinator import Decided
-from nodes.core.followups import expiry_of
+from nodes.core.follow_ons import expiry_of
 from nodes.core.mandates import termination_of
 from nodes.core.models import Consent, Kind, Transaction
 from nodes.core.payment_requests import request_expiry_of
@@ -36,7 +36,7 @@ async def due_expiries(state: GatewayState, now_us: int) -> list[tuple[Transacti
     return [(expiry, Consent("", fingerprint(expiry), now_us)) for expiry in expiries]
 
 
-async def follow_up_due(engine: PaymentEngine) -> None:
+async def start_due_follow_ons(engine: PaymentEngine) -> None:
     """Start transactions as they fall due, until cancelled."""
     totals = engine.coordinator.totals
     while True:

@@ -23,7 +23,7 @@ from nodes.core.models import (
 )
 from nodes.core.payment_requests import REQUEST_DEFAULT_S, REQUEST_MAX_S, SECRET_BYTES
 from nodes.core.registry import Merchant
-from nodes.core.validation import FieldViolation, ValidationError, annotate, format_payment_id, validate_followup
+from nodes.core.validation import FieldViolation, ValidationError, annotate, format_payment_id, validate_follow_on
 from nodes.gateway.codecs.payments import (
     memo_of,
     metadata_of,
@@ -93,7 +93,7 @@ def parse_request(
     violations += _check_mandate(message.mandate) if has_mandate else []
     request = Transaction(request_id, *account, *account, message.amount_minor, currency, message.description)
     try:
-        validate_followup(message.amount_minor or None, message.description, message.end_to_end_id)
+        validate_follow_on(message.amount_minor or None, message.description, message.end_to_end_id)
         request = annotate(request, message.metadata, message.idempotency_key)
     except ValidationError as error:
         violations += [("description" if field == "memo" else field, rule) for field, rule in error.violations]

@@ -9,7 +9,7 @@ from interbank.v1 import account_pb2, settlement_pb2
 from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
 from nodes.core.kinds import FROM_BANK, FUNDING, STATUS_CHANGES
 from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Transaction
-from nodes.core.validation import ValidationError, validate_followup
+from nodes.core.validation import ValidationError, validate_follow_on
 from nodes.gateway.codecs.payments import payment_id_from_request
 from nodes.rpc.errors import invalid_fields
 
@@ -53,7 +53,7 @@ def parse_order(
     if not request.memo.strip():
         raise invalid_fields(("memo", "must state the reason for this change"))
     try:
-        validate_followup(amount_minor, request.memo)
+        validate_follow_on(amount_minor, request.memo)
     except ValidationError as error:
         raise invalid_fields(*error.violations) from error
     return payment_id_from_request(request.payment_id)

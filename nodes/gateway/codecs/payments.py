@@ -81,7 +81,7 @@ def payment_to_proto(
 ) -> payment_pb2.Payment:
     """Encode a decided or in-flight transaction as it is shown to ``user``, who may be `BY_OPERATOR`.
 
-    A follow-up, such as a refund, inherits the references of its ``origin`` (see
+    A follow-on, such as a refund, inherits the references of its ``origin`` (see
     `nodes.storage.origins.load_origins`).
     """
     transaction = record.transaction

@@ -1,7 +1,7 @@
 """The read side of the services: lookups, lists, searches and statements. Nothing here changes a record.
 
 lookup         finds the transaction that a caller refers to, and recognizes a repeated request
-views          builds the messages that callers see, with the fields that a follow-up inherits
+views          builds the messages that callers see, with the fields that a follow-on inherits
 balances       asks the banks for a user's balances
 history        lists and filters a user's payments, as `search` does for operators
 events         derives a user's events and their cursors

@@ -224,7 +224,7 @@ def _invalid_token(field: str) -> RpcError:
 async def _parse_order_filter(
     engine: PaymentEngine, where: pb.PaymentFilter, user: str
 ) -> tuple[Callable[[Transaction], bool], terms.Clause | None]:
-    """Parse the conditions that a follow-up inherits from its original: end-to-end ID, request and mandate.
+    """Parse the conditions that a follow-on inherits from its original: end-to-end ID, request and mandate.
 
     Return a predicate on the original transaction, and an index clause for the most selective condition, if any.
     """

@@ -159,10 +159,10 @@ async def find_payment(state: GatewayState, selector: Selector, user: str) -> _R
 
 
 async def find_original(state: GatewayState, kind: Kind, key: IdempotencyKey, selector: Selector) -> Transaction:
-    """Return the original transaction for a follow-up of ``kind`` with the key ``key``. Raises `RpcError`.
+    """Return the original transaction for a follow-on of ``kind`` with the key ``key``. Raises `RpcError`.
 
     The initiator in ``key`` must be the original's payee or `BY_OPERATOR`. If ``selector`` identifies a payment
-    request, the request's approval is returned. If it identifies a captured authorization and the follow-up is a
+    request, the request's approval is returned. If it identifies a captured authorization and the follow-on is a
     refund, the capture is returned.
     """
     _, user = key
@@ -198,7 +198,7 @@ async def find_original(state: GatewayState, kind: Kind, key: IdempotencyKey, se
 async def find_approval(
     state: GatewayState, kind: Kind, key: IdempotencyKey, request: IdempotencyKey
 ) -> Transaction:
-    """Like `find_original`, for a follow-up that refers to a payment request, even one that a recovery lost."""
+    """Like `find_original`, for a follow-on that refers to a payment request, even one that a recovery lost."""
     if repeated := await _find_repeated(state, kind, key, "request_id", lambda step: step.request_key == request):
         return repeated
     if (approval := await _load_approval(state.store, request)) is None:
@@ -228,24 +228,24 @@ async def _find_visible(
 
 
 async def _follow(store: GatewayStore, kind: Kind, named: Transaction) -> Transaction:
-    """Return the transaction that a follow-up of ``kind`` applies to if it refers to ``named``."""
+    """Return the transaction that a follow-on of ``kind`` applies to if it refers to ``named``."""
     if named.kind is Kind.REQUEST:
         named = await _load_approval(store, named.key) or named
     if kind is Kind.REFUND and named.kind is Kind.AUTHORIZATION:
-        endings = (ending.transaction for ending in await store.read_followups(named.key, 1))
+        endings = (ending.transaction for ending in await store.read_follow_ons(named.key, 1))
         return next((ending for ending in endings if ending.kind is Kind.CAPTURE), named)
     return named
 
 
 async def _load_approval(store: GatewayStore, request: IdempotencyKey) -> Transaction | None:
-    endings = (ending.transaction for ending in await store.read_followups(request, 2))
+    endings = (ending.transaction for ending in await store.read_follow_ons(request, 2))
     return next((ending for ending in endings if ending.request_key and ending.amount_minor), None)
 
 
 async def _find_repeated(
     state: GatewayState, kind: Kind, key: IdempotencyKey, field: str, is_named: Callable[[Transaction], bool]
 ) -> Transaction | None:
-    """If ``key`` belongs to an earlier follow-up of ``kind``, return its original. Raises `RpcError`.
+    """If ``key`` belongs to an earlier follow-on of ``kind``, return its original. Raises `RpcError`.
 
     A retry must refer to the same original or, if the original is a capture, to the captured authorization.
     """
@@ -261,9 +261,9 @@ async def _find_repeated(
     return original
 
 
-async def _load_original(state: GatewayState, followup: Transaction) -> Transaction | None:
-    assert followup.reference is not None
-    decision = (await state.store.load_decisions([followup.reference])).get(followup.reference)
+async def _load_original(state: GatewayState, follow_on: Transaction) -> Transaction | None:
+    assert follow_on.reference is not None
+    decision = (await state.store.load_decisions([follow_on.reference])).get(follow_on.reference)
     return decision.transaction if decision else None
 
 

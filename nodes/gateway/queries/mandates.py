@@ -48,7 +48,7 @@ async def describe_mandates(store: GatewayStore, granted: Sequence[Decision], us
         for grant in grants
         if grant.mandate_terms
     }
-    charged = await store.load_followups(allowances.values())
+    charged = await store.load_follow_ons(allowances.values())
     messages = []
     for decision, grant in zip(granted, grants, strict=True):
         assert grant.mandate_terms is not None

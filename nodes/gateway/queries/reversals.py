@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from interbank.money import format_money
 from interbank.v1.account_pb2 import ReversePaymentRequest
-from nodes.core.followups import refund_of, refundable_minor
+from nodes.core.follow_ons import refund_of, refundable_minor
 from nodes.core.kinds import REFUNDABLE
 from nodes.core.models import BY_OPERATOR, Kind, Reason, Transaction
 from nodes.gateway.codecs.operator import parse_order
@@ -52,8 +52,8 @@ async def find_reversal(engine: PaymentEngine, request: ReversePaymentRequest) -
 
 async def read_refundable(engine: PaymentEngine, original: Transaction) -> int:
     """Return how much of a payment has not been refunded, in minor units."""
-    followups = await engine.query(lambda state: state.store.load_followups([original.key]))
-    return refundable_minor(original, followups.get(original.key))
+    follow_ons = await engine.query(lambda state: state.store.load_follow_ons([original.key]))
+    return refundable_minor(original, follow_ons.get(original.key))
 
 
 async def explain_decline(engine: PaymentEngine, original: Transaction, reason: Reason) -> str:

@@ -6,7 +6,7 @@ from uuid import UUID
 from msgspec.structs import replace
 
 from nodes.common.clock import clock
-from nodes.core.followups import refund_of
+from nodes.core.follow_ons import refund_of
 from nodes.core.models import PAYMENT_ID_BYTES, Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.payment_requests import UNDO_S, is_last_sale
 from nodes.gateway.batch import GatewayState
@@ -46,7 +46,7 @@ async def find_undo(engine: PaymentEngine, request: IdempotencyKey, till_id: str
         # If the payment lies in the future, the clock has stepped back, and the payment's age is unknown.
         if not 0 <= clock.now_us() - paid.decided_at_us < UNDO_S * 1_000_000:
             raise _not_undoable(f"it was not paid within the last {UNDO_S} seconds")
-        if await state.store.load_followups([paid.transaction.key]):
+        if await state.store.load_follow_ons([paid.transaction.key]):
             raise _not_undoable("all or a part of it has already been refunded")
         if not till_id:
             return refund, False

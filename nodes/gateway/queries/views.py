@@ -1,7 +1,7 @@
 """Builds the messages in which callers see transactions and payment requests, using their related records.
 
-A follow-up, such as a refund, stores only the key of its original. It inherits the original's references, such as
-the end-to-end ID, when it is read. The references are therefore also available for follow-ups that an earlier
+A follow-on, such as a refund, stores only the key of its original. It inherits the original's references, such as
+the end-to-end ID, when it is read. The references are therefore also available for follow-ons that an earlier
 release recorded, or that a recovery rebuilt from the banks' ledgers.
 """
 
@@ -39,8 +39,8 @@ async def find_endings(
 ) -> dict[IdempotencyKey, Decision]:
     """Return the decision that ended each request, authorization or mandate. Those still open are omitted."""
     endings = {}
-    for reference in await store.load_followups(references):
-        found = await store.read_followups(reference, 2)
+    for reference in await store.load_follow_ons(references):
+        found = await store.read_follow_ons(reference, 2)
         # A recovery can find the payment of a request that had seemed unpaid. The payment counts.
         endings[reference] = next((ending for ending in found if ending.transaction.request_key), found[0])
     return endings
@@ -56,12 +56,12 @@ async def encode_payments(
 
 async def describe_payments(store: GatewayStore, decisions: Sequence[Decision], user: str) -> list[pb.Payment]:
     """Like `encode_payments`, but also set the refunded amounts and the states of authorizations."""
-    followups = await store.load_followups([decision.transaction.key for decision in decisions])
+    follow_ons = await store.load_follow_ons([decision.transaction.key for decision in decisions])
     messages = await encode_payments(store, decisions, user)
     for decision, message in zip(decisions, messages, strict=True):
         if decision.is_committed and decision.transaction.kind is Kind.AUTHORIZATION:
             message.authorization_state = pb.AUTHORIZATION_STATE_AUTHORIZED
-        if found := followups.get(decision.transaction.key):
+        if found := follow_ons.get(decision.transaction.key):
             message.authorization_state = _STATE_AFTER.get(found.kind, pb.AUTHORIZATION_STATE_UNSPECIFIED)
             message.captured_minor = found.amount_minor if found.kind is Kind.CAPTURE else 0
             message.refunded_minor = found.amount_minor if found.kind is Kind.REFUND else 0
@@ -69,18 +69,18 @@ async def describe_payments(store: GatewayStore, decisions: Sequence[Decision], 
 
 
 async def describe_payment(store: GatewayStore, record: Decision | PendingAttempt, user: str) -> pb.Payment:
-    """Like `describe_payments` for one transaction, which may be in flight. Also list its follow-ups' IDs."""
+    """Like `describe_payments` for one transaction, which may be in flight. Also list its follow-ons' IDs."""
     if not isinstance(record, Decision):
         return (await encode_payments(store, [record], user))[0]
     [message] = await describe_payments(store, [record], user)
     if record.transaction.kind in WITHOUT_POSTING:
         return message
-    for followup in await store.read_followups(record.transaction.key, _REFUND_IDS_MAX):
-        if followup.transaction.kind is Kind.REFUND:
-            message.refund_transaction_ids.append(format_transaction_id(*followup.transaction.key))
-            message.refund_ids.append(format_payment_id(followup.transaction.payment_id))
+    for follow_on in await store.read_follow_ons(record.transaction.key, _REFUND_IDS_MAX):
+        if follow_on.transaction.kind is Kind.REFUND:
+            message.refund_transaction_ids.append(format_transaction_id(*follow_on.transaction.key))
+            message.refund_ids.append(format_payment_id(follow_on.transaction.payment_id))
         else:
-            ending = await describe_payment(store, followup, user)
+            ending = await describe_payment(store, follow_on, user)
             message.ended_by_transaction_id, message.ended_by_id = ending.transaction_id, ending.payment_id
             message.refunded_minor = ending.refunded_minor
             message.refund_transaction_ids.extend(ending.refund_transaction_ids)
@@ -139,7 +139,7 @@ async def describe_requests(
     authorizations = [approval.key for approval in approvals.values() if approval.kind is Kind.AUTHORIZATION]
     later = {key: ending.transaction for key, ending in (await find_endings(store, authorizations)).items()}
     latest = {key: later.get(approval.key, approval) for key, approval in approvals.items()}
-    refunds = await store.load_followups([transaction.key for transaction in latest.values()])
+    refunds = await store.load_follow_ons([transaction.key for transaction in latest.values()])
     messages = []
     for decision in created:
         key = decision.transaction.key

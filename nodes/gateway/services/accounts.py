@@ -9,7 +9,7 @@ from interbank.v1 import account_pb2 as pb
 from interbank.v1 import account_pb2_grpc, payment_pb2
 from nodes.common.clock import clock
 from nodes.core.coordinator import BankUnknown, Decided
-from nodes.core.followups import void_of
+from nodes.core.follow_ons import void_of
 from nodes.core.kinds import RESERVATIONS
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Kind, Transaction
 from nodes.gateway.actions.submitter import Submitter, actor_of

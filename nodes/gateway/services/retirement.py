@@ -140,7 +140,7 @@ class Retirement:
             and grant.mandate_terms
             and not mandates.has_expired(grant.mandate_terms, clock.now_us())
         }
-        ended = await state.store.load_followups(grants)
+        ended = await state.store.load_follow_ons(grants)
         last = page[-1].transaction.payer, page[-1].sequence
         return [grant for key, grant in grants.items() if key not in ended], last
 

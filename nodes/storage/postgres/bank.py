@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 from operator import attrgetter
 
 from nodes.common.failpoints import failpoint
-from nodes.core.followups import Followups
+from nodes.core.follow_ons import FollowOns
 from nodes.core.hash_chain import ChainPage
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges, check_accounts
 from nodes.core.models import AttemptKey, IdempotencyKey
@@ -125,8 +125,8 @@ class PostgresBankStore(PostgresStore, BankStore):
         found = {entry.key: entry for entry in entries}
         return {key: found[key] for key in found.keys() & keys} if found else {}
 
-    async def load_followups(self, references: Collection[IdempotencyKey]) -> dict[IdempotencyKey, Followups]:
-        return await JOURNAL.sum_followups(self._connection, references)
+    async def load_follow_ons(self, references: Collection[IdempotencyKey]) -> dict[IdempotencyKey, FollowOns]:
+        return await JOURNAL.sum_follow_ons(self._connection, references)
 
     async def holds(self) -> list[Hold]:
         return oldest_first((await read_holds(self._connection))[0])

@@ -10,7 +10,7 @@ from typing import Any, Self, get_args
 
 from msgspec import Struct, json
 
-from nodes.core.followups import Followups
+from nodes.core.follow_ons import FollowOns
 from nodes.core.hash_chain import ChainHead
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry
@@ -97,16 +97,16 @@ class Table(Columns[Stored]):
             connection, "WHERE sequence > $1 AND sequence <= $2 ORDER BY sequence", after, until
         )
 
-    async def sum_followups(
+    async def sum_follow_ons(
         self, connection: Connection, references: Collection[IdempotencyKey]
-    ) -> dict[IdempotencyKey, Followups]:
-        """Return the totals of the committed follow-ups of each transaction in ``references`` that has any."""
+    ) -> dict[IdempotencyKey, FollowOns]:
+        """Return the totals of the committed follow-ons of each transaction in ``references`` that has any."""
         rows = await connection.execute(
             f"SELECT reference_id, reference_payer, min(kind), sum(amount_minor) FROM {self._name}"
             " WHERE reference_id = ANY ($1::bytea[]) AND reference_id IS NOT NULL AND outcome <> 3 GROUP BY 1, 2",
             array({payment_id for payment_id, _ in references}, "bytea"),
         )
-        found = {(id_, initiator): Followups(Kind(kind), int(total)) for id_, initiator, kind, total in rows}
+        found = {(id_, initiator): FollowOns(Kind(kind), int(total)) for id_, initiator, kind, total in rows}
         return {key: found[key] for key in references if key in found}
 
 

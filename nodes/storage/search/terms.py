@@ -155,12 +155,12 @@ def by_end_to_end_id(end_to_end_id: str, user: str = "", bank: str = "") -> Clau
 
 
 def by_request(request_id: bytes, user: str) -> Clause:
-    """Select the approvals of any merchant's request with this ID, and their follow-ups, from a user's history."""
+    """Select the approvals of any merchant's request with this ID, and their follow-ons, from a user's history."""
     return (Lookup((_REQUEST, request_id, user)),)
 
 
 def by_mandate(mandate: IdempotencyKey, user: str) -> Clause:
-    """Select from a user's history the grant of a mandate, the uses of the mandate, and their follow-ups."""
+    """Select from a user's history the grant of a mandate, the uses of the mandate, and their follow-ons."""
     return (Lookup((_MANDATE, *mandate, user)),)
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import apsw
 from msgspec import json
 
-from nodes.core.followups import Followups
+from nodes.core.follow_ons import FollowOns
 from nodes.core.hash_chain import ChainHead
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Entry
@@ -60,13 +60,13 @@ class Table(Columns[Stored]):
             rows += connection.execute(query, values[start : start + size])
         return self._records(rows)
 
-    def sum_followups(
+    def sum_follow_ons(
         self, connection: apsw.Connection, references: Collection[IdempotencyKey]
-    ) -> dict[IdempotencyKey, Followups]:
-        """Return the totals of the committed follow-ups of each transaction in ``references`` that has any."""
+    ) -> dict[IdempotencyKey, FollowOns]:
+        """Return the totals of the committed follow-ons of each transaction in ``references`` that has any."""
         query = f"SELECT min(kind), sum(amount_minor) FROM {self._name} WHERE {FOLLOWS}"  # noqa: S608
         sums = {key: connection.execute(query, key).get for key in references}
-        return {key: Followups(Kind(kind), amount_minor) for key, (kind, amount_minor) in sums.items() if kind}
+        return {key: FollowOns(Kind(kind), amount_minor) for key, (kind, amount_minor) in sums.items() if kind}
 
     def pages(self, connection: apsw.Connection, clauses: str, *bindings: Any) -> Iterator[list[Stored]]:
         """Like `select`, but yield the records `RECORDS_PAGE` at a time."""

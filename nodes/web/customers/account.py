@@ -35,7 +35,7 @@ from interbank.models import (
     PaymentView,
     TransactionResult,
     filter_to_proto,
-    followup_request,
+    follow_on_request,
     lookup_request,
     new_payment_id,
 )
@@ -201,9 +201,9 @@ async def _send(console: Console, session: Session, order: _Order) -> tuple[Paym
         method: Any = order.action.title()
         has_amount = order.amount and order.action != "void"
         amount = (None, read_amount(order.amount, currency), currency) if has_amount else (None, None, "")
-        followup = followup_request(method, (order.original_id, ""), key, order.memo, amount)
+        follow_on = follow_on_request(method, (order.original_id, ""), key, order.memo, amount)
         view = TransactionResult.from_proto(
-            (await getattr(gateway.payments, method)(followup.message, **options)).payment
+            (await getattr(gateway.payments, method)(follow_on.message, **options)).payment
         )
     part = f" {view.amount}" if has_amount else ""
     return view, f"{order.action} {order.original_id}{part}"

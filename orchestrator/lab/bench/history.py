@@ -29,7 +29,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from interbank.names import payment_id_from_key
-from nodes.core.followups import capture_of, refund_of, void_of
+from nodes.core.follow_ons import capture_of, refund_of, void_of
 from nodes.core.mandates import charge_of
 from nodes.core.models import Kind, MandateTerms, Period, Reason, RequestTerms, Transaction
 from nodes.core.payment_requests import REQUEST_DEFAULT_S, SECRET_BYTES, approval_of, request_expiry_of
@@ -56,7 +56,7 @@ OLD_PAYMENTS_MAX = 10_000
 """The size of the sample of earlier payments from which late refunds are drawn."""
 
 _BURST_MAX = 15
-"""The payments that arrive together. With their follow-ups, a chain entry has about five transactions."""
+"""The payments that arrive together. With their follow-ons, a chain entry has about five transactions."""
 _APPROVAL_DELAY_US = 20_000_000
 _MANDATES_MAX = 200
 _PAYMENTS_PER_MANDATE = 500
@@ -138,7 +138,7 @@ class History:
             heappush(self._scheduled, (at_us, next(self._tiebreakers), batch))
 
     def _burst(self, size: int, at_us: int, approved_at_us: int, end_us: int) -> Batch:
-        """Return the first transactions of ``size`` payments, and schedule their follow-ups."""
+        """Return the first transactions of ``size`` payments, and schedule their follow-ons."""
         choices, merchant = self._random, self._merchant
         ordered = self._refunds(size)
         declined, approvals, captures, expiries, sales = [], [], [], [], []
@@ -170,7 +170,7 @@ class History:
             if number % _PAYMENTS_PER_MANDATE == 0 and len(self._grants) < _MANDATES_MAX:
                 ordered.append(offer := self._mandate_request(f"plan-{number}", at_us))
                 approvals.append(_approve(offer, f"subscribe-{number}", customer, approved_at_us))
-        # Only later bursts may refer to these, because a follow-up starts after its original has committed.
+        # Only later bursts may refer to these, because a follow-on starts after its original has committed.
         self._grants += [approval for approval in approvals if approval.mandate_terms]
         self._remember(sales)
         self._schedule(approved_at_us, approvals)

@@ -178,7 +178,7 @@ async def _sample_refundable(
         sale = decision.transaction
         if decision.is_committed and sale.kind is Kind.PAYMENT and sale.payee == merchant and sale.key_text:
             sales.append(sale)
-    refunded = await store.load_followups([sale.key for sale in sales])
+    refunded = await store.load_follow_ons([sale.key for sale in sales])
     return [sale for sale in sales if sale.key not in refunded and not sale.key_text.startswith("needle")]
 
 

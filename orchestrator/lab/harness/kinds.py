@@ -109,9 +109,9 @@ class ShopWorker(_KindWorker):
             return
         part_minor = random.choice([0, *(random.randint(1, original.amount_minor + 1) for _ in range(2))])
         if original.kind != "authorization":
-            order = original.follow_up("refund", SHOP, part_minor)
+            order = original.follow_on("refund", SHOP, part_minor)
         elif kind := random.choice([*_ENDINGS, "", "", ""]):  # Some stay open, or expire.
-            order = original.follow_up(kind, SHOP, part_minor if kind == "capture" else 0)
+            order = original.follow_on(kind, SHOP, part_minor if kind == "capture" else 0)
         else:
             return
         amount = {"amount_minor": order.amount_minor} if order.amount_minor else {}
@@ -136,7 +136,7 @@ class OperatorWorker(_KindWorker):
                 self._change(gateway, kind, account, 0 if kind in _STATUSES else amount_minor)
             for each in self.history.transactions[-10:]:
                 if (each.kind, each.outcome) == ("authorization", COMMITTED):
-                    order = each.follow_up("void", BY_OPERATOR, 0)
+                    order = each.follow_on("void", BY_OPERATOR, 0)
                     void = account_pb2.VoidAuthorizationRequest(original_id=each.payment_id)
                     self._order_as_operator(order, gateway.void_authorization, void)
             number = len(self.history.windows) + 1
@@ -183,9 +183,9 @@ class Model:
     def __init__(self, told: Iterable[Transaction]) -> None:
         self.transactions = {each.payment_id: each for each in told}
         self._committed = [each for each in self.transactions.values() if each.outcome == COMMITTED]
-        self._followups = defaultdict[str, list[Transaction]](list)
+        self._follow_ons = defaultdict[str, list[Transaction]](list)
         for each in self._committed:
-            self._followups[each.original_id].append(each)
+            self._follow_ons[each.original_id].append(each)
 
     def paid_in_minor(self) -> int:
         """Return the deposits less the withdrawals."""
@@ -196,11 +196,11 @@ class Model:
         """Check that the committed transactions obey the rules for refunds, authorizations, limits and freezes."""
         statuses: dict[str, str] = {}
         for each in self._committed:
-            followups = self._followups[each.payment_id]
+            follow_ons = self._follow_ons[each.payment_id]
             if (followed_minor := self._followed_minor(each)) > each.amount_minor:
-                yield f"{each} has follow-ups of {followed_minor}"
-            if each.kind == "authorization" and len(followups) > 1:
-                yield f"{each} ended {len(followups)} times"
+                yield f"{each} has follow-ons of {followed_minor}"
+            if each.kind == "authorization" and len(follow_ons) > 1:
+                yield f"{each} ended {len(follow_ons)} times"
             if each.initiator == BUYER and each.amount_minor > LIMIT_MINOR:
                 yield f"{each} exceeds the limit"
             # Only the operator's requests have a known order.
@@ -215,7 +215,7 @@ class Model:
         """Check that the reason of each decline is true."""
         for each in self.transactions.values():
             original = self.transactions.get(each.original_id, each)
-            endings = [ending.kind for ending in self._followups[original.payment_id]]
+            endings = [ending.kind for ending in self._follow_ons[original.payment_id]]
             left_minor = original.amount_minor - self._followed_minor(original)
             is_true = {
                 "exceeds_refundable": max(1, each.amount_minor) > left_minor,
@@ -237,7 +237,7 @@ class Model:
             elif each.kind not in ("authorization", "void"):
                 moved[each.payer_account] -= each.amount_minor
                 moved[each.payee_account] += each.amount_minor
-            elif each.kind == "authorization" and not (each.expires or self._followups[each.payment_id]):
+            elif each.kind == "authorization" and not (each.expires or self._follow_ons[each.payment_id]):
                 reserved[each.payer_account] += each.amount_minor
         for balance in balances:
             account, found = balance.account, (balance.posted_minor, balance.reserved_minor, balance.status)
@@ -247,7 +247,7 @@ class Model:
                 yield f"{account} has posted, reserved and status {found}; the responses give {expected}"
 
     def _followed_minor(self, original: Transaction) -> int:
-        return sum(each.amount_minor for each in self._followups[original.payment_id])
+        return sum(each.amount_minor for each in self._follow_ons[original.payment_id])
 
 
 def check_responses(told: Iterable[Transaction], decisions: Iterable[Decision]) -> Iterator[str]:

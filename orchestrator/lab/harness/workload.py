@@ -108,7 +108,7 @@ class Transaction:
     outcome: str = UNKNOWN
     reason: str = ""
 
-    def follow_up(self, kind: str, initiator: str, amount_minor: int) -> "Transaction":
+    def follow_on(self, kind: str, initiator: str, amount_minor: int) -> "Transaction":
         """Return a new request that refers to this one."""
         payer, payee = (self.payer_account, self.payee_account)[:: -1 if kind == "refund" else 1]
         return Transaction(kind, new_payment_id(), initiator, payer, payee, amount_minor, self.payment_id)

@@ -15,7 +15,7 @@ from pydantic import Field
 from interbank.v1 import checkout_pb2, payment_pb2
 from nodes.common.clock import ADVANCE_FILE_NAME, OFFSET_CACHED_US
 from nodes.common.files import atomic_write
-from nodes.core.followups import AUTHORIZATION_MAX_S
+from nodes.core.follow_ons import AUTHORIZATION_MAX_S
 from nodes.core.payment_requests import REQUEST_MAX_S
 from nodes.core.process_names import GATEWAY
 from nodes.http_api.schemas import JsonRoute, Resource, StrictModel, Time

@@ -181,12 +181,12 @@ def test_a_requests_id_is_not_taken_for_a_strangers_payment_with_that_id(parties
     alice.approve(created := bob.create(is_manual_capture=stray == "Authorize"))
     accounts = {"payer_account": "charlie@ICICI", "payee_account": "bob@HDFC"}
     charlie(stray, payment_id=created.request_id, amount_minor=1, currency="INR", **accounts)
-    followup = {"payment_id": new_id(), "original_id": created.request_id}
-    assert "is the ID of 2 transactions" in refusal(bob, method, **followup, original_payer="charlie")
-    assert bob(method, **followup | {"payment_id": new_id()}).payment.request_id == created.request_id
+    follow_on = {"payment_id": new_id(), "original_id": created.request_id}
+    assert "is the ID of 2 transactions" in refusal(bob, method, **follow_on, original_payer="charlie")
+    assert bob(method, **follow_on | {"payment_id": new_id()}).payment.request_id == created.request_id
     stray_id = transaction_id_from_key(created.request_id, "charlie")
-    assert bob(method, **followup | {"original_id": stray_id}).payment.amount_minor == 1
-    assert bob(method, **followup).replayed
+    assert bob(method, **follow_on | {"original_id": stray_id}).payment.amount_minor == 1
+    assert bob(method, **follow_on).replayed
 
 
 def test_a_payer_who_reuses_the_id_of_a_charge_does_not_get_the_charge_refunded(parties):

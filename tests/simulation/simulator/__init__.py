@@ -18,7 +18,7 @@ WHAT FAILS. Each schedule picks its own rate for each of these faults:
 - a store suspends before or after a call; the schedule goes on meanwhile, and the node may crash
 - messages are lost, duplicated, reordered or replayed; streams break; a bank is partitioned; days pass
 - shells are killed during a call; users cancel payments, reuse ids and are suspended
-- the gateway sends a prepare that nobody authorized, or a follow-up that breaks a rule
+- the gateway sends a prepare that nobody authorized, or a follow-on that breaks a rule
 - limits and caps change at any time; the clock reaches midnight, or any deadline; a mandate's payer is disabled
 - in one schedule of 17, the clock of one node at a time jumps, and that node may restart with the wrong clock
 - a limit in the real code is tiny (`World.vary`)

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from nodes.core import consent, followups, mandates, payment_requests
+from nodes.core import consent, follow_ons, mandates, payment_requests
 from nodes.core.models import Consent, Kind, MandateTerms, Period, RequestTerms, Transaction
 from tests.simulation.simulator import checkout_rules, rules
 from tests.simulation.simulator.events import ALWAYS, SOMETIMES, WeightedEvent
@@ -229,7 +229,7 @@ class CheckoutEvents(KindEvents):
         self._prepare_mandate("refund and charge")
         self._complete(self._draw_charge())
         if charges := [each for each in world.observer.list_committed() if each.kind is Kind.CHARGE]:
-            self._complete(followups.refund_of(charges[-1], world.callers.new_id(), self._rng.choice((None, 20))))
+            self._complete(follow_ons.refund_of(charges[-1], world.callers.new_id(), self._rng.choice((None, 20))))
         self._request(self._draw_charge)
 
     def _revoke_among_charges(self) -> None:

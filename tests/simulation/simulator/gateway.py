@@ -321,7 +321,7 @@ class Gateway(Process):
     # -- its own tasks, and the operator's --------------------------------------
 
     def expire(self) -> None:
-        """Order the expiries and terminations that are due, as one round of `follow_up_due` does."""
+        """Order the expiries and terminations that are due, as one round of `start_due_follow_ons` does."""
 
         def begin(due: list[tuple[Transaction, Consent]]) -> None:
             for transaction, token in due:

@@ -143,7 +143,7 @@ class GatewayBatchChecks(NamedTuple):
         is_known = deadline_ms == (due_ms and BOOTED_MS + due_ms)
         require(is_known, "I10 the gateway knows its next deadline", (deadline_ms, due_ms))
         if len(in_flight) > 1:
-            # A follow-up that has waited is started even if its bank has become full since.
+            # A follow-on that has waited is started even if its bank has become full since.
             keys = [pending.key for pending in in_flight if not pending.transaction.reference]
             fullest = max(sum(coordinator.awaits(bank, key) for key in keys) for bank in BANKS)
             count = sum(pending.transaction.kind not in GATEWAY_ONLY for pending in in_flight)

@@ -67,7 +67,7 @@ This one is about a bank's ceiling, and is checked in bank_checks.py:
 
     I37  a bank accepts no inflow that could take the sum of its customers' balances above its ceiling
 
-Approvals and charges are follow-ups, so the checks of I19 on each start and each vote apply I25 and I26 too.
+Approvals and charges are follow-ons, so the checks of I19 on each start and each vote apply I25 and I26 too.
 
 The checks in `SAFETY` hold at every moment, and those in `LIVENESS` once faults have stopped and everything is
 delivered. test_invariants.py shows that each of them can fail.
@@ -322,20 +322,20 @@ def i12_the_outbox_matches_the_gateway(evidence: Evidence) -> None:
         require(is_wanted, "I12 no user cancels another's payment", transaction)
 
 
-def i19_followups_fit_their_originals(evidence: Evidence) -> None:
-    """Each follow-up was allowed when it committed, and a remainder took exactly what was left."""
+def i19_follow_ons_fit_their_originals(evidence: Evidence) -> None:
+    """Each follow-on was allowed when it committed, and a remainder took exactly what was left."""
     kinds = Kind.REFUND, Kind.SETTLEMENT, *rules.ENDED
-    for transaction, earlier in _check_followups(evidence, kinds, "I19 a committed follow-up fits its original"):
+    for transaction, earlier in _check_follow_ons(evidence, kinds, "I19 a committed follow-on fits its original"):
         is_rest = not transaction.is_remainder or rules.find_objections(
             rules.as_requested(transaction), [*earlier, transaction]
         )
         require(is_rest, "I19 a refund of the remainder leaves nothing", transaction)
 
 
-def _check_followups(
+def _check_follow_ons(
     evidence: Evidence, kinds: Sequence[Kind], claim: str
 ) -> list[tuple[Transaction, list[Transaction]]]:
-    """Check the committed follow-ups of these kinds, and return each with what had committed before it."""
+    """Check the committed follow-ons of these kinds, and return each with what had committed before it."""
     checked = []
     for decision in evidence.decisions.values():
         transaction = decision.transaction
@@ -416,13 +416,13 @@ def i24_accounts_exist_once_opened(evidence: Evidence) -> None:
 
 def i25_requests_end_at_most_once(evidence: Evidence) -> None:
     """Each approval, cancellation and expiry was the first to end its request, and was allowed to."""
-    _check_followups(evidence, checkout_rules.REQUEST_ENDINGS, "I25 a request ends once, as its terms allow")
+    _check_follow_ons(evidence, checkout_rules.REQUEST_ENDINGS, "I25 a request ends once, as its terms allow")
 
 
 def i26_charges_fit_their_mandates(evidence: Evidence) -> None:
     """Each charge and revocation was allowed when it committed, and each termination follows a revocation."""
     claim = "I26 a mandate is used as its terms allow, until it is revoked"
-    for transaction, earlier in _check_followups(evidence, checkout_rules.MANDATE_USES, claim):
+    for transaction, earlier in _check_follow_ons(evidence, checkout_rules.MANDATE_USES, claim):
         revoked = [each.mandate for each in earlier if each.kind is Kind.REVOCATION]
         is_due = transaction.kind is not Kind.TERMINATION or transaction.mandate in revoked
         require(is_due, "I26 only a revoked mandate is terminated", transaction)
@@ -485,7 +485,7 @@ SAFETY: tuple[Invariant, ...] = (
     i9_entries_name_both_sides,
     i9_entries_date_their_holds,
     i12_the_outbox_matches_the_gateway,
-    i19_followups_fit_their_originals,
+    i19_follow_ons_fit_their_originals,
     i20_accounts_follow_their_entries,
     i22_windows_add_up,
     i24_accounts_exist_once_opened,

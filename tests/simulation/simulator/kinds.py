@@ -5,7 +5,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from nodes.core import consent, followups
+from nodes.core import consent, follow_ons
 from nodes.core.limits import UserLimits
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, THE_BANK, Consent, Kind, Transaction
 from tests.simulation.simulator import rules
@@ -59,7 +59,7 @@ class KindEvents:
         ]
 
     def begin(self) -> None:
-        """Complete a payment or an authorization, for the follow-ups to refer to. An OPEN may come first."""
+        """Complete a payment or an authorization, for the follow-ons to refer to. An OPEN may come first."""
         if self._world.has_opens:
             self._rng.choice((self._open_in_doubt, partial(self._request, self._draw_open)))()
         self._world.callers.submit(self._draw_original())
@@ -106,7 +106,7 @@ class KindEvents:
 
     def _draw_refund(self) -> Transaction:
         if original := self._choose_decided(Kind.PAYMENT, Kind.CAPTURE, Kind.CHARGE):
-            refund = followups.refund_of(original, self._world.callers.new_id(), self._rng.choice(_PARTS_MINOR))
+            refund = follow_ons.refund_of(original, self._world.callers.new_id(), self._rng.choice(_PARTS_MINOR))
             is_reversal = sum(refund.payment_id) % 3 == 0
             return replace(refund, other_initiator=BY_OPERATOR, actor="eve") if is_reversal else refund
         return self._draw_original(Kind.PAYMENT)
@@ -116,8 +116,8 @@ class KindEvents:
         if original is None:
             return self._draw_original(Kind.AUTHORIZATION)
         if self._rng.random() < 0.6:
-            return followups.capture_of(original, payment_id, self._rng.choice(_PARTS_MINOR))
-        return followups.void_of(original, payment_id, self._rng.choice((original.payee, BY_OPERATOR)))
+            return follow_ons.capture_of(original, payment_id, self._rng.choice(_PARTS_MINOR))
+        return follow_ons.void_of(original, payment_id, self._rng.choice((original.payee, BY_OPERATOR)))
 
     def _by_operator(self, kind: Kind, account: tuple[str, str], amount_minor: int = 0) -> Transaction:
         payer, payee = (account, (THE_BANK, account[1]))[:: -1 if kind in (Kind.DEPOSIT, Kind.OPEN) else 1]
@@ -214,7 +214,7 @@ class KindEvents:
         if settlements and rng.random() < 0.5:
             transaction = settlements[-1]
         elif rng.random() < 0.2 and (original := self._choose_decided(Kind.AUTHORIZATION)):
-            transaction = followups.expiry_of(original, now_us)
+            transaction = follow_ons.expiry_of(original, now_us)
         self._send_forgery(transaction)
 
     def _send_forgery(self, transaction: Transaction) -> None:

@@ -53,7 +53,7 @@ class Observer:
         self.requested: dict[Transaction, None] = {}
         """All requested payments, in order."""
         self.started: set[IdempotencyKey] = set()
-        """Payments whose prepares the running gateway has sent, or that wait there for another follow-up."""
+        """Payments whose prepares the running gateway has sent, or that wait there for another follow-on."""
         self.voted_at_us: dict[tuple[str, AttemptKey], int] = {}
         """When each bank's first vote reached the gateway, unless the transaction was ``vetoed`` by then."""
         self.vetoed: set[AttemptKey] = set()
@@ -76,7 +76,7 @@ class Observer:
         self.unauthorized: set[AttemptKey] = set()
         """Transactions that a bank was asked for although no payer ordered them."""
         self.forged_references: set[IdempotencyKey | None] = set()
-        """Transactions of which a bank was sent a follow-up that the coordinator does not know."""
+        """Transactions of which a bank was sent a follow-on that the coordinator does not know."""
         self.windows: list[Window] = []
         """The windows that an operator has seen closed."""
         self.last_checkpoint: dict[tuple[str, str], tuple[int, bytes]] = {}

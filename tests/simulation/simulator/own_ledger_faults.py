@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from interbank.connector import CLEARING, SUSPENSE, Status
 from nodes.core.consent import fingerprint
-from nodes.core.followups import capture_of, refund_of
+from nodes.core.follow_ons import capture_of, refund_of
 from nodes.core.models import Consent, Kind, Transaction
 from nodes.core.outbox import Follow
 from nodes.core.own_ledger import Lookup
@@ -65,7 +65,7 @@ class OwnLedgerFaults:
             (2, SOMETIMES, self._close_after_vote),
             (3, SOMETIMES, self._pay_behind_decision),
             (2, SOMETIMES, partial(self._overtake_list, self._answer)),
-            (4 * self._world.is_mixed, SOMETIMES, self._follow_up),
+            (4 * self._world.is_mixed, SOMETIMES, self._follow_on),
             (2, SOMETIMES, partial(self._reconcile, correct=False)),
             (4, ALWAYS, self._continue_reconciling),
             (1, SOMETIMES, self._back_up_node),
@@ -283,7 +283,7 @@ class OwnLedgerFaults:
             if each in self._main.calls:
                 self._main.answer(each)
 
-    def _follow_up(self) -> None:
+    def _follow_on(self) -> None:
         """Capture part of an authorization, or have a faulty gateway refund a payment twice at once."""
         world, kind = self._world, self._rng.choice(SPENDING)
         self._begin("follow up")

@@ -108,7 +108,7 @@ class GatewayRuleChecks:
             if key not in self.started:
                 references = [each.reference for each in self.started.values() if each.reference]
                 is_behind = transaction.reference in references
-                require(is_behind, "I10 a follow-up waits only while another is in flight", transaction)
+                require(is_behind, "I10 a follow-on waits only while another is in flight", transaction)
                 if transaction.kind in (*checkout_rules.REQUEST_ENDINGS, Kind.CHARGE):
                     self._world.coverage.count(f"waits: {transaction.kind.name}")
 
@@ -198,7 +198,7 @@ class GatewayRuleChecks:
         return found
 
     def _find_objections(self, decision: Decision) -> set[Reason]:
-        """Follow-ups in flight are no reason: the gateway must wait for them."""
+        """Follow-ons in flight are no reason: the gateway must wait for them."""
         transaction, moment = decision.transaction, decision.sequence - 1
         asked = replace(rules.as_requested(transaction), reference=transaction.reference)
         found = rules.find_objections(asked, self._list_committed(moment), self._now_us)
@@ -213,7 +213,7 @@ class GatewayRuleChecks:
                 rules.find_objections(transaction, self._list_committed(moment) + in_flight, self._now_us)
             )
         require(
-            not all(found), "I19 the gateway starts only follow-ups that fit beside those in flight", transaction
+            not all(found), "I19 the gateway starts only follow-ons that fit beside those in flight", transaction
         )
         exceeded = set.intersection(*[self._find_exceeded(transaction, moment, 0) for moment in moments])
         require(not exceeded, "I21 the gateway starts nothing that exceeds a limit", (transaction, exceeded))
@@ -226,7 +226,7 @@ class GatewayRuleChecks:
         attempt = AttemptKey(*decision.transaction.key, decision.epoch)
         is_interrupted = any(attempt in each.checks.interrupted for each in self._world.institutions.values())
         is_right = decision.reason not in _VETOES or is_interrupted
-        require(is_right, "I10 no bank rejects a follow-up that the gateway has rightly started", decision)
+        require(is_right, "I10 no bank rejects a follow-on that the gateway has rightly started", decision)
 
     def _check_totals(self) -> None:
         limiter, totals, end = self._coordinator.limiter, self._coordinator.totals, len(self._log)
@@ -310,7 +310,7 @@ class BankRuleChecks:
 
     def check_holds(self, holds: Collection[Hold]) -> None:
         """Check that no rule breaks if all holds commit."""
-        posted, claim = self._list_posted(len(self._journal)), f"I19 the follow-ups at {self._bank} fit together"
+        posted, claim = self._list_posted(len(self._journal)), f"I19 the follow-ons at {self._bank} fit together"
         for hold in holds:
             others = [each for each in holds if each is not hold]
             # The gateway has decided each charge before the revocation, so its hold may outlast the termination.

@@ -69,38 +69,38 @@ def list_authorities(transaction: Transaction) -> tuple[str, ...]:
     return others[transaction.kind]
 
 
-# -- follow-ups -----------------------------------------------------------------
+# -- follow-ons -----------------------------------------------------------------
 
 
-def find_objections(followup: Transaction | Hold, records: Records, now_us: int | None = None) -> set[Reason]:
+def find_objections(follow_on: Transaction | Hold, records: Records, now_us: int | None = None) -> set[Reason]:
     """Return the true reasons why a transaction cannot follow ``records``. ``now_us`` brings in the deadline."""
-    if followup.reference is None:
+    if follow_on.reference is None:
         return set()
-    if followup.kind in checkout_rules.REQUEST_ENDINGS:
-        return checkout_rules.find_request_objections(followup, records, now_us)
-    if followup.kind in checkout_rules.MANDATE_USES:
-        return checkout_rules.find_mandate_objections(followup, records, now_us)
-    return _find_payment_objections(followup, records, now_us)
+    if follow_on.kind in checkout_rules.REQUEST_ENDINGS:
+        return checkout_rules.find_request_objections(follow_on, records, now_us)
+    if follow_on.kind in checkout_rules.MANDATE_USES:
+        return checkout_rules.find_mandate_objections(follow_on, records, now_us)
+    return _find_payment_objections(follow_on, records, now_us)
 
 
-def _find_payment_objections(followup: Transaction | Hold, records: Records, now_us: int | None) -> set[Reason]:
-    original = next((each for each in records if each.key == followup.reference), None)
-    earlier = [each for each in records if each.reference == followup.reference]
-    if followup.kind == Kind.SETTLEMENT:
+def _find_payment_objections(follow_on: Transaction | Hold, records: Records, now_us: int | None) -> set[Reason]:
+    original = next((each for each in records if each.key == follow_on.reference), None)
+    earlier = [each for each in records if each.reference == follow_on.reference]
+    if follow_on.kind == Kind.SETTLEMENT:
         return {Reason.ALREADY_SETTLED for _ in earlier}
-    if followup.kind == Kind.REFUND:
+    if follow_on.kind == Kind.REFUND:
         if original is None or original.kind not in (Kind.PAYMENT, Kind.CAPTURE, Kind.CHARGE):
             return {Reason.NOT_REFUNDABLE}
         # A remainder that is still undetermined needs at least one unit.
-        total_minor = max(followup.amount_minor, 1) + sum(each.amount_minor for each in earlier)
+        total_minor = max(follow_on.amount_minor, 1) + sum(each.amount_minor for each in earlier)
         return {Reason.EXCEEDS_REFUNDABLE} if total_minor > original.amount_minor else set()
     if original is None or original.kind != Kind.AUTHORIZATION:
         return {Reason.NOT_AN_AUTHORIZATION}
     found = {ENDED[each.kind] for each in earlier if each.kind in ENDED}
-    if followup.amount_minor > original.amount_minor:
+    if follow_on.amount_minor > original.amount_minor:
         found.add(Reason.EXCEEDS_AUTHORIZED)
-    if now_us is not None and (now_us >= original.expires_at_us) != (followup.kind == Kind.EXPIRY):
-        found.add(Reason.NOT_AUTHORIZED if followup.kind == Kind.EXPIRY else Reason.AUTHORIZATION_EXPIRED)
+    if now_us is not None and (now_us >= original.expires_at_us) != (follow_on.kind == Kind.EXPIRY):
+        found.add(Reason.NOT_AUTHORIZED if follow_on.kind == Kind.EXPIRY else Reason.AUTHORIZATION_EXPIRED)
     return found
 
 

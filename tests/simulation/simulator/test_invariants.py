@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from interbank.outbox import OutboxState
 from nodes.core import mandates, payment_requests
-from nodes.core.followups import refund_of
+from nodes.core.follow_ons import refund_of
 from nodes.core.ledger import BALANCE_MAX, Entry, Hold
 from nodes.core.models import Decision, Kind, MandateTerms, Outcome, Period, Reason, RequestTerms, Transaction
 from nodes.core.settlement import Window
@@ -116,8 +116,8 @@ _BROKEN = [
     ("i12_the_outbox_matches_the_gateway", {"state": OutboxState.DECLINED}),
     ("i12_the_outbox_matches_the_gateway", {"ended": {_ITEM: OutboxState.DECLINED}}),
     ("i12_every_item_ends", {"state": OutboxState.UNKNOWN}),
-    ("i19_followups_fit_their_originals", {"decisions": (_DECISION, _refund(2, 60), _refund(3, 60))}),
-    ("i19_followups_fit_their_originals", {"decisions": (_DECISION, _refund(2, 99, is_remainder=True))}),
+    ("i19_follow_ons_fit_their_originals", {"decisions": (_DECISION, _refund(2, 60), _refund(3, 60))}),
+    ("i19_follow_ons_fit_their_originals", {"decisions": (_DECISION, _refund(2, 99, is_remainder=True))}),
     ("i20_accounts_follow_their_entries", {"HDFC": _ledger(_DEBIT, reserved_minor=1)}),
     ("i22_windows_add_up", {"windows": [Window(1, 0, 1, {}, 0)]}),
     ("i24_accounts_exist_once_opened", {"SBI": _ledger(wrong={"erin": 0})}),

@@ -70,7 +70,7 @@ _SPLIT_EVERY = 7
 _GRACE_EVERY = 11
 """In one plain world of this many, a new gateway suspends presumed abort until it has checked all banks.
 
-No mixed world does: a hold of the previous epoch would remain, and its bank then declines a competing follow-up.
+No mixed world does: a hold of the previous epoch would remain, and its bank then declines a competing follow-on.
 """
 
 

@@ -14,7 +14,7 @@ from interbank import PaymentView, camt053
 from interbank import models as client_models
 from interbank.v1 import operator_pb2, payment_pb2
 from nodes import storage
-from nodes.core import followups, kinds, ledger, payment_requests
+from nodes.core import follow_ons, kinds, ledger, payment_requests
 from nodes.core.kinds import TRAITS, names_of
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, THE_BANK, Kind, Outcome
 from nodes.gateway.actions import expiry
@@ -84,7 +84,7 @@ def test_a_kind_has_a_row_in_the_table(kind):
     ("module", "name", "expected"),
     [
         (ledger, "_STATUS_AFTER", kinds.STATUS_CHANGES),
-        (followups, "_ALREADY", kinds.ENDINGS),
+        (follow_ons, "_ALREADY", kinds.ENDINGS),
         (views, "_STATE_AFTER", kinds.ENDINGS),
         (payment_requests, "_UNPAID", kinds.REQUEST_ENDINGS - kinds.APPROVALS),
         (checkout_codec, "_STATUS_AFTER", kinds.REQUEST_ENDINGS - kinds.APPROVALS),

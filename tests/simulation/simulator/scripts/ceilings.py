@@ -1,6 +1,6 @@
 """A bank's ceiling. Unless a script chooses otherwise, each bank starts with room for 50 minor units."""
 
-from nodes.core.followups import capture_of, refund_of
+from nodes.core.follow_ons import capture_of, refund_of
 from nodes.core.models import Kind
 from tests.simulation.simulator.network import NEW_USER
 from tests.simulation.simulator.scripts.cluster import ALICE, BOB, Cluster, catches

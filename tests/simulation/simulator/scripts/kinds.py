@@ -1,8 +1,8 @@
-"""Follow-ups, account statuses, limits, payment requests and mandates."""
+"""Follow-ons, account statuses, limits, payment requests and mandates."""
 
 from msgspec.structs import replace
 
-from nodes.core.followups import capture_of, expiry_of, refund_of, void_of
+from nodes.core.follow_ons import capture_of, expiry_of, refund_of, void_of
 from nodes.core.mandates import charge_of, revocation_of
 from nodes.core.models import Kind, Transaction
 from nodes.core.payment_requests import cancellation_of
@@ -44,15 +44,15 @@ def a_bank_refuses_an_order_from_the_wrong_initiator(cluster: Cluster) -> None:
 
 
 @catches(
-    "trusts the gateway's check of a follow-up",
-    "lets a follow-up name other accounts",
+    "trusts the gateway's check of a follow-on",
+    "lets a follow-on name other accounts",
     "accepts an early expiry",
-    "ignores the follow-ups in doubt",
-    "does not load the follow-ups of a journal",
-    "forgets the follow-ups in doubt at startup",
+    "ignores the follow-ons in doubt",
+    "does not load the follow-ons of a journal",
+    "forgets the follow-ons in doubt at startup",
     is_mixed=True,
 )
-def a_bank_checks_a_follow_up_against_its_own_journal_and_holds(cluster: Cluster) -> None:
+def a_bank_checks_a_follow_on_against_its_own_journal_and_holds(cluster: Cluster) -> None:
     cluster.forge(expiry_of(cluster.commit(cluster.authorization()), cluster.now_us), has_consent=True)
     payment = cluster.commit(cluster.payment(100))
     cluster.commit(refund_of(payment, cluster.new_id(), 60))

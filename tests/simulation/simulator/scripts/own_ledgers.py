@@ -2,7 +2,7 @@
 
 from interbank.connector import CLEARING
 from nodes.core import own_ledger
-from nodes.core.followups import capture_of, refund_of, void_of
+from nodes.core.follow_ons import capture_of, refund_of, void_of
 from nodes.core.mandates import revocation_of
 from tests.simulation.simulator.gateway import TIMEOUT_MS, Gateway
 from tests.simulation.simulator.institution import Institution

@@ -1,6 +1,6 @@
 """Bugs that long runs of the simulator have found. Each script's mutant puts the bug back."""
 
-from nodes.core.followups import refund_of
+from nodes.core.follow_ons import refund_of
 from tests.simulation.simulator.network import GATEWAY
 from tests.simulation.simulator.scripts.cluster import STREAMS, Cluster, catches
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from interbank.blocking import run_without_loop
 from nodes.audit.checks import audit
-from nodes.core.followups import capture_of, refund_of, void_of
+from nodes.core.follow_ons import capture_of, refund_of, void_of
 from nodes.core.models import Kind
 from nodes.core.totals import Flow
 from nodes.storage import database_at

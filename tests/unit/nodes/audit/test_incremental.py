@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import audit
-from nodes.core.followups import capture_of, refund_of
+from nodes.core.follow_ons import capture_of, refund_of
 from nodes.core.hash_chain import ChainHead
 from nodes.core.models import Decision, Outcome, Reason
 from nodes.core.records import BankRecords, Chain, ClientReceipt, GatewayRecords

@@ -14,7 +14,7 @@ from interbank.v1 import bank_pb2 as pb
 from nodes.bank.reconciliation import reconcile
 from nodes.bank.service import BankService
 from nodes.common.clock import clock as process_clock
-from nodes.core.followups import capture_of, refund_of, void_of
+from nodes.core.follow_ons import capture_of, refund_of, void_of
 from nodes.core.models import Kind, Reason, VoteKind
 from nodes.wire.codec import keys_from_proto
 from tests.support.every_kind import opening, order

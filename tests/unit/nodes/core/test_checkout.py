@@ -8,14 +8,14 @@ from msgspec.structs import replace
 from nodes.core import mandates
 from nodes.core.consent import fingerprint
 from nodes.core.coordinator import IdempotencyConflict, Request, Superseded
-from nodes.core.followups import capture_of, refund_of
+from nodes.core.follow_ons import capture_of, refund_of
 from nodes.core.limits import UserLimits
 from nodes.core.models import Consent, DecisionMessage, Kind, Period, Prepare, Reason
 from nodes.core.payment_requests import cancellation_of, request_expiry_of
 from nodes.core.validation import ProtocolError, validate_prepares
 from nodes.gateway.batch import Begin, Disconnected, Voted
 from nodes.wire.codec import prepares_from_proto, prepares_to_proto
-from tests.support.checkout import TERMS, approval, charge, follow_up, grant, reason_of, request
+from tests.support.checkout import TERMS, approval, charge, follow_on, grant, reason_of, request
 from tests.support.every_kind import DEADLINE_US, new_id, order
 from tests.support.in_process_cluster import InProcessCluster
 
@@ -123,10 +123,10 @@ def test_an_ending_that_loses_leaves_no_record(cluster):
 
 def test_from_its_deadline_on_a_request_can_only_expire_and_not_before(cluster):
     cluster.submit(asked := request(10))
-    assert (follow_up(cluster), reasons(cluster, request_expiry_of(asked, 1))) == ([], [Reason.NOT_AUTHORIZED])
+    assert (follow_on(cluster), reasons(cluster, request_expiry_of(asked, 1))) == ([], [Reason.NOT_AUTHORIZED])
     cluster.now_us = DEADLINE_US
     assert reasons(cluster, approval(asked), cancellation_of(asked, 1)) == [Reason.REQUEST_EXPIRED] * 2
-    assert (follow_up(cluster), follow_up(cluster)) == ([Kind.REQUEST_EXPIRY], [])
+    assert (follow_on(cluster), follow_on(cluster)) == ([Kind.REQUEST_EXPIRY], [])
 
 
 @pytest.mark.parametrize(
@@ -256,11 +256,11 @@ def test_a_revocation_is_in_force_while_the_bank_is_down_and_reaches_it_afterwar
     granted = grant(cluster)
     cluster.process_batch([Disconnected("ICICI")])
     revocations = [mandates.revocation_of(granted, user, 1) for user in ("alice", "bob")]
-    assert (reasons(cluster, *revocations), follow_up(cluster)) == ([OK, Reason.MANDATE_REVOKED], [])
+    assert (reasons(cluster, *revocations), follow_on(cluster)) == ([OK, Reason.MANDATE_REVOKED], [])
     assert reasons(cluster, charge(cluster, granted, 1)) == [Reason.MANDATE_REVOKED]
     cluster.gateway.coordinator.connect("ICICI", [], {})
     cluster.submit(replace(order(Kind.FREEZE, "alice"), payer_bank="ICICI", payee_bank="ICICI"))
-    assert (follow_up(cluster), follow_up(cluster)) == ([Kind.TERMINATION], [])
+    assert (follow_on(cluster), follow_on(cluster)) == ([Kind.TERMINATION], [])
     assert vote_of(cluster, "ICICI", charge(cluster, granted, 1)) is Reason.MANDATE_REVOKED
 
 

@@ -7,7 +7,7 @@ import pytest
 from msgspec import json
 from msgspec.structs import replace
 
-from nodes.audit import followups as audit
+from nodes.audit import follow_ons as audit
 from nodes.core import mandates
 from nodes.core.consent import fingerprint
 from nodes.core.coordinator import IdempotencyConflict

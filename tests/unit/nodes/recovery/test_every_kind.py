@@ -5,7 +5,7 @@ from uuid import UUID
 import pytest
 
 from interbank.blocking import run_without_loop
-from nodes.core.followups import capture_of
+from nodes.core.follow_ons import capture_of
 from nodes.core.models import Kind
 from tests.support.every_kind import (
     assert_behaves_like,
@@ -129,7 +129,7 @@ def test_a_window_that_was_settled_before_an_older_one_is_recovered_as_settled(t
 
 
 @pytest.mark.parametrize("late_bank", ["HDFC", "ICICI"])
-def test_an_original_is_rebuilt_before_its_follow_up_whatever_the_clocks_say(tmp_path, late_bank):
+def test_an_original_is_rebuilt_before_its_follow_on_whatever_the_clocks_say(tmp_path, late_bank):
     cluster = InProcessCluster(tmp_path)
     cluster.now_us = 1_000_000_000
     cluster.submit(original := authorization(50))

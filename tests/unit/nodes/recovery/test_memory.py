@@ -9,7 +9,7 @@ import pytest
 
 from interbank.blocking import run_without_loop
 from nodes.common.progress import Progress
-from nodes.core.followups import refund_of
+from nodes.core.follow_ons import refund_of
 from nodes.recovery.manifest import open_backup
 from nodes.storage.gateway_tables import TableReader
 from tests.support.backups import save_files

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from interbank.blocking import run_without_loop
 from nodes.core.coordinator import Decided
-from nodes.core.followups import capture_of, expiry_of, refund_of, void_of
+from nodes.core.follow_ons import capture_of, expiry_of, refund_of, void_of
 from nodes.core.kinds import GATEWAY_ONLY
 from nodes.core.mandates import revocation_of, termination_of
 from nodes.core.models import BY_OPERATOR, Kind, Outcome

@@ -25,7 +25,7 @@ from interbank.v1 import admin_pb2, feed_pb2, webhook_pb2
 from nodes.common.clock import clock
 from nodes.core.activation import claimed_user
 from nodes.core.coordinator import Decided
-from nodes.core.followups import void_of
+from nodes.core.follow_ons import void_of
 from nodes.core.ledger import AccountStatus
 from nodes.core.limits import UserLimits
 from nodes.core.mandates import end_key, revocation_of
@@ -225,7 +225,7 @@ class Campus:
             for kind, originals in ((Kind.CHARGE, self.mandates), (Kind.CAPTURE, self.authorizations)):
                 for key in (transaction.key for transaction in originals):
                     ending = end_key(key) if kind is Kind.CHARGE else key
-                    if await store.load_decisions([key]) and not await store.load_followups([ending]):
+                    if await store.load_decisions([key]) and not await store.load_follow_ons([ending]):
                         rights.add(("", kind, key))
             rights |= {("", "log in at", provider) for provider in registry.providers.values()}
             rights |= {("", "act alone")} if not registry.second_approver else set()

@@ -16,7 +16,7 @@ from nodes.audit.checks import audit
 from nodes.common.file_watch import FileWatch
 from nodes.core.display_names import DisplayName
 from nodes.core.enrolment import enrol
-from nodes.core.followups import Followups
+from nodes.core.follow_ons import FollowOns
 from nodes.core.hash_chain import (
     ChainHead,
     ChainPage,
@@ -522,7 +522,7 @@ def authorization(sequence, expires_at_us, *outcome, **changed):
     return decision(sequence, *outcome, kind=Kind.AUTHORIZATION, expires_at_us=expires_at_us, **changed)
 
 
-def followup(sequence, kind, original, *outcome, **changed):
+def follow_on(sequence, kind, original, *outcome, **changed):
     return decision(sequence, *outcome, kind=kind, reference=key(original), **changed)
 
 
@@ -555,22 +555,22 @@ async def test_a_history_has_what_is_visible_to_the_user_in_both_directions(gate
         await gateway.restart()
 
 
-async def test_the_followups_of_a_transaction_are_those_that_committed(gateway):
+async def test_the_follow_ons_of_a_transaction_are_those_that_committed(gateway):
     written = [
-        followup(1, Kind.REFUND, 90, amount_minor=30),
-        followup(2, Kind.REFUND, 90, Outcome.DECLINED),
-        followup(3, Kind.CAPTURE, 91),
+        follow_on(1, Kind.REFUND, 90, amount_minor=30),
+        follow_on(2, Kind.REFUND, 90, Outcome.DECLINED),
+        follow_on(3, Kind.CAPTURE, 91),
         decision(4, kind=Kind.REFUND, reference=(key(90)[0], "carol")),
-        followup(5, Kind.REFUND, 90, amount_minor=12),
+        follow_on(5, Kind.REFUND, 90, amount_minor=12),
     ]
     await commit_gateway(gateway.store, written)
-    found = await gateway.store.load_followups([key(90), key(91), key(92)])
-    assert repr(found) == repr({key(90): Followups(Kind.REFUND, 42), key(91): Followups(Kind.CAPTURE, 100)})
-    assert [sequences(await gateway.store.read_followups(key(90), limit)) for limit in (9, 1)] == [[1, 5], [1]]
-    assert await gateway.store.load_followups([key(92)]) == {}
+    found = await gateway.store.load_follow_ons([key(90), key(91), key(92)])
+    assert repr(found) == repr({key(90): FollowOns(Kind.REFUND, 42), key(91): FollowOns(Kind.CAPTURE, 100)})
+    assert [sequences(await gateway.store.read_follow_ons(key(90), limit)) for limit in (9, 1)] == [[1, 5], [1]]
+    assert await gateway.store.load_follow_ons([key(92)]) == {}
 
 
-async def test_a_bank_sums_the_committed_followups_in_its_journal(bank):
+async def test_a_bank_sums_the_committed_follow_ons_in_its_journal(bank):
     refund = replace(PAID, kind=Kind.REFUND, reference=key(90), credit_account="alice")
     entries = [
         refund,
@@ -578,7 +578,7 @@ async def test_a_bank_sums_the_committed_followups_in_its_journal(bank):
         replace(refund, initiator="eve", outcome=Outcome.DECLINED),
     ]
     await commit_ledger(bank.store, entries=entries)
-    assert await bank.store.load_followups([key(90), key(91)]) == {key(90): Followups(Kind.REFUND, 800)}
+    assert await bank.store.load_follow_ons([key(90), key(91)]) == {key(90): FollowOns(Kind.REFUND, 800)}
 
 
 async def test_an_authorization_is_due_from_its_deadline_until_a_committed_decision_ends_it(gateway):
@@ -591,14 +591,14 @@ async def test_an_authorization_is_due_from_its_deadline_until_a_committed_decis
         authorization(3, 10, Outcome.DECLINED),
         authorization(4, 10, payee_bank="SBI"),
         authorization(5, 10),
-        followup(6, Kind.VOID, 5),
+        follow_on(6, Kind.VOID, 5),
         authorization(7, 40, payer="carol", payment_id=key(1)[0]),
     ]
     await commit_gateway(gateway.store, first)
     assert (await due(), await due(now_us=20), await due(limit=1)) == ([2, 1, 7], [2], [2])
     assert (await due(banks=["HDFC", "SBI"]), await due(banks=["SBI"]), await due(banks=[])) == ([4], [], [])
     await commit_gateway(
-        gateway.store, [followup(8, Kind.EXPIRY, 1), followup(9, Kind.CAPTURE, 2, Outcome.DECLINED)]
+        gateway.store, [follow_on(8, Kind.EXPIRY, 1), follow_on(9, Kind.CAPTURE, 2, Outcome.DECLINED)]
     )
     await gateway.restart()
     assert await due() == [2, 7]

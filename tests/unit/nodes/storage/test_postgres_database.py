@@ -355,7 +355,7 @@ async def test_no_read_scans_a_table_that_has_grown_since_it_was_planned(postgre
     async def use():
         await store.chain_head(), await store.chain_entry(50), await store.read_chain(50, 55)
         await store.newest_checkpoint("AXIS"), await store.newest_checkpoint("SBI")
-        await store.load_followups([(ID, "a")])
+        await store.load_follow_ons([(ID, "a")])
         if node == GATEWAY:
             await store.load_decisions([(bytes(16), "alice")]), await store.decisions_of(ID)
             await store.read_decisions(50, 55), await store.newest_committed("A")
@@ -363,7 +363,7 @@ async def test_no_read_scans_a_table_that_has_grown_since_it_was_planned(postgre
                 await store.history(user, 2**63 - 1, 5), await store.history_after(user, 50, 5)
                 await store.mandates_of(user, 2**63 - 1, 5), await store.opens_of(user)
             await store.window_turnover("", "c", 10, 20)
-            await store.read_followups((ID, "a"), 5), await store.due_decisions(9000, ["A", "B"], 5)
+            await store.read_follow_ons((ID, "a"), 5), await store.due_decisions(9000, ["A", "B"], 5)
             await store.commit(GatewayChanges([decision(next(sequences), kind=Kind.VOID, reference=(ID, "a"))]))
         else:
             await store.load_entries([(bytes(16), "alice")]), await store.entries_of(ID)

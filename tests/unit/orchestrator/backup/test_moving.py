@@ -133,7 +133,7 @@ def test_every_kind_is_migrated(folder, postgres, run):
             assert await store.windows() == history.windows
             assert await store.totals() == replace_fields(history.totals, day_ends_at_us=66_600_000_000)
             assert [each.transaction for each in await store.due_decisions(2**62, BANKS, 9)] == [history.open]
-            assert (await store.load_followups([history.paid.key]))[history.paid.key].amount_minor == 100
+            assert (await store.load_follow_ons([history.paid.key]))[history.paid.key].amount_minor == 100
         for bank in ("ICICI", "SBI"):
             async with await database_at(config.database(bank)).open_bank(bank) as store:
                 assert await store.read_accounts("", 9) == history.accounts[bank]

@@ -15,7 +15,7 @@ from interbank.blocking import run_without_loop
 from nodes.common.clock import clock
 from nodes.common.errors import CommandError
 from nodes.common.location import MANIFEST
-from nodes.core.followups import refund_of
+from nodes.core.follow_ons import refund_of
 from nodes.core.hash_chain import HashChain
 from nodes.core.ledger import LedgerChanges
 from nodes.core.records import StoredPassword

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from interbank import Balance, Balances, NotStarted, OutcomeUnknown
-from orchestrator.shell.parser import Authorize, FollowUp, ParseError, Pay, complete, parse
+from orchestrator.shell.parser import Authorize, FollowOn, ParseError, Pay, complete, parse
 from orchestrator.shell.rendering import render_balances, render_history, render_lookup, render_transaction
 from tests.support.shell import Shell, view
 
@@ -15,10 +15,10 @@ from tests.support.shell import Shell, view
 @pytest.mark.parametrize(
     ("line", "command"),
     [
-        ("refund id", FollowUp("refund", "id")),
-        ("refund a ₹ 5 id b OF Alice memo 'c d'", FollowUp("refund", "a", "₹ 5", "alice", "c d", "b")),
-        ('capture a ""', FollowUp("capture", "a", "")),  # an unset variable in a script must not mean all
-        ("void a of alice", FollowUp("void", "a", payer="alice")),
+        ("refund id", FollowOn("refund", "id")),
+        ("refund a ₹ 5 id b OF Alice memo 'c d'", FollowOn("refund", "a", "₹ 5", "alice", "c d", "b")),
+        ('capture a ""', FollowOn("capture", "a", "")),  # an unset variable in a script must not mean all
+        ("void a of alice", FollowOn("void", "a", payer="alice")),
         ("authorize bob@HDFC 5 from SBI", Authorize(Pay("bob@HDFC", "5", "SBI", ""))),
         (
             "authorize bob@HDFC 5 from SBI for 3d id a",

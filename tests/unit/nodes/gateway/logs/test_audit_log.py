@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from interbank.v1.admin_pb2 import ListUsersRequest
 from nodes.core.activation import Activation
-from nodes.core.followups import void_of
+from nodes.core.follow_ons import void_of
 from nodes.core.models import BY_OPERATOR, Transaction
 from nodes.core.registry import User
 from nodes.core.roles import Role

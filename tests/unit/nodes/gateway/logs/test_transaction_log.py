@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from nodes.common.errors import ConfigError
 from nodes.common.tasks import cancel_all
-from nodes.core.followups import capture_of
+from nodes.core.follow_ons import capture_of
 from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
 from nodes.gateway.batch import begin_epoch
 from nodes.gateway.logs import transaction_log

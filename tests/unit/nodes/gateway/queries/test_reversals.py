@@ -6,7 +6,7 @@ from uuid import uuid4
 import pytest
 from msgspec.structs import replace
 
-from nodes.core.followups import refund_of
+from nodes.core.follow_ons import refund_of
 from nodes.core.heuristic import as_inferred, infer_transaction
 from nodes.core.models import BY_OPERATOR, Kind, Reason, Transaction
 from nodes.http_api.schemas import Payment

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from interbank.blocking import run_without_loop
 from interbank.v1 import settlement_pb2 as pb
 from interbank.v1.bank_pb2 import GetBalancesResponse
-from nodes.core.followups import capture_of, refund_of
+from nodes.core.follow_ons import capture_of, refund_of
 from nodes.core.models import Kind
 from nodes.core.registry import Bank, DeclaredUser, Merchant
 from nodes.core.roles import Role

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from interbank.blocking import run_without_loop
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.core.coordinator import Request
-from nodes.core.followups import capture_of, refund_of
+from nodes.core.follow_ons import capture_of, refund_of
 from nodes.core.limits import UserLimits
 from nodes.core.models import Consent, Reason
 from nodes.core.registry import Bank, User

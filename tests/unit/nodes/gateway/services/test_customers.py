@@ -9,7 +9,7 @@ from interbank.v1 import bank_pb2, payment_pb2
 from interbank.v1 import customer_pb2 as pb
 from nodes.core import enrolment
 from nodes.core.coordinator import Request
-from nodes.core.followups import capture_of, refund_of, void_of
+from nodes.core.follow_ons import capture_of, refund_of, void_of
 from nodes.core.models import BY_OPERATOR, Consent, Decision, Kind, Outcome, Reason, Transaction
 from nodes.core.registry import check_users
 from nodes.core.roles import Role

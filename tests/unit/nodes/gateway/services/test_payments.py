@@ -13,7 +13,7 @@ from interbank.v1 import bank_pb2
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1.account_pb2 import ListAccountsRequest
 from nodes.core.coordinator import Decided, Overloaded, Request
-from nodes.core.followups import refund_of
+from nodes.core.follow_ons import refund_of
 from nodes.core.hash_chain import ChainHead
 from nodes.core.models import Decision, Outcome, Reason, Transaction
 from nodes.gateway.banks.handshake import Challenge
@@ -121,10 +121,10 @@ async def test_a_uuid_finds_a_received_payment_only_together_with_its_payer(serv
 
 
 @pytest.mark.parametrize("method", ["Refund", "Capture", "Void"])
-async def test_a_uuid_without_its_payer_starts_no_follow_up_of_a_received_payment(service, method):
-    followup = getattr(pb, f"{method}Request")(payment_id=str(uuid4()), original_id=str(UUID(int=4)))
+async def test_a_uuid_without_its_payer_starts_no_follow_on_of_a_received_payment(service, method):
+    follow_on = getattr(pb, f"{method}Request")(payment_id=str(uuid4()), original_id=str(UUID(int=4)))
     with pytest.raises(NotFound):
-        await getattr(service, method)(followup, None)
+        await getattr(service, method)(follow_on, None)
 
 
 async def test_a_recorded_refund_finds_its_original_even_if_its_retry_omits_the_payer(service, gateway):

@@ -19,7 +19,7 @@ from interbank.models import answer_from_proto
 from interbank.names import format_transaction_id, payment_id_from_key
 from interbank.payment_files import file_payment_id, read_payment_file
 from interbank.v1 import account_pb2, checkout_pb2, file_pb2, payment_pb2
-from nodes.core.followups import capture_of, refund_of, void_of
+from nodes.core.follow_ons import capture_of, refund_of, void_of
 from nodes.core.heuristic import as_inferred
 from nodes.core.mandates import charge_of, format_mandate_id
 from nodes.core.models import BY_OPERATOR, Decision, Kind, MandateTerms, Outcome, Period, Reason, Transaction

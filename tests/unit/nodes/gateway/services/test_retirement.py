@@ -9,7 +9,7 @@ import pytest
 from interbank.v1 import admin_pb2, bank_pb2
 from nodes.common.clock import clock
 from nodes.core.coordinator import BankUnknown
-from nodes.core.followups import void_of
+from nodes.core.follow_ons import void_of
 from nodes.core.models import BY_OPERATOR, Consent, Kind, Reason, Transaction, Vote, VoteKind
 from nodes.core.registry import Bank
 from nodes.gateway.batch import Voted, close_window

@@ -19,7 +19,7 @@ def bought(kind, amount_minor, **more):
 
 
 def follow(original, kind, amount_minor, reason=""):
-    order = original.follow_up(kind, "shop", amount_minor)
+    order = original.follow_on(kind, "shop", amount_minor)
     return replace(order, outcome=DECLINED if reason else COMMITTED, reason=reason)
 
 
@@ -84,8 +84,8 @@ def test_a_correct_history_passes():
 @pytest.mark.parametrize(
     ("forged", "finding"),
     [
-        (follow(PAID, "refund", 41), "has follow-ups of 101"),
-        (follow(OPEN, "capture", 8), "has follow-ups of 8"),
+        (follow(PAID, "refund", 41), "has follow-ons of 101"),
+        (follow(OPEN, "capture", 8), "has follow-ons of 8"),
         (follow(CAPTURED, "capture", 1), "ended 2 times"),
         (bought("payment", 901), "exceeds the limit"),
         (operate("withdrawal", "buyer@HDFC", 1), "was frozen"),
@@ -137,7 +137,7 @@ def test_a_response_that_is_not_on_record_is_found(forged):
 
 
 def test_the_expiry_of_a_captured_authorization_is_found():
-    expiry, _ = payment(CAPTURED.follow_up("expiry", BY_GATEWAY, 50))
+    expiry, _ = payment(CAPTURED.follow_on("expiry", BY_GATEWAY, 50))
     assert list(check_responses(TOLD, decisions(expiry))) == ["decision 13 ends an authorization that had ended"]
 
 

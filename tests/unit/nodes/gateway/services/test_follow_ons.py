@@ -12,14 +12,14 @@ from tests.support.gateway.calling import approval, payment, refusal
 
 
 @pytest.mark.parametrize("method", ["Refund", "Capture", "Void"])
-async def test_only_the_payee_may_follow_up_and_a_stranger_learns_nothing(services, method):
+async def test_only_the_payee_may_start_a_follow_on_and_a_stranger_learns_nothing(services, method):
     original = await services.order("alice", "Pay" if method == "Refund" else "Authorize", **payment())
-    follow_up = partial(services.order, method=method, original_id=original.transaction_id)
+    follow_on = partial(services.order, method=method, original_id=original.transaction_id)
     await services.gateway.add("carol")
-    assert await refusal(follow_up("alice")) == "PERMISSION_DENIED"
+    assert await refusal(follow_on("alice")) == "PERMISSION_DENIED"
     for unknown in (original.transaction_id, str(uuid4())):
-        assert await refusal(follow_up("carol", original_id=unknown)) == "NOT_FOUND original_id"
-    assert (await follow_up("bob")).outcome == pb.OUTCOME_COMMITTED
+        assert await refusal(follow_on("carol", original_id=unknown)) == "NOT_FOUND original_id"
+    assert (await follow_on("bob")).outcome == pb.OUTCOME_COMMITTED
 
 
 async def test_a_refund_and_its_payment_are_linked_both_ways(services):
@@ -42,12 +42,12 @@ async def test_a_refund_and_its_payment_are_linked_both_ways(services):
 
 async def test_a_captured_authorization_is_refunded_by_its_own_id_even_if_the_capture_has_the_same(services):
     held = await services.order("alice", "Authorize", **payment())
-    follow_up = partial(services.order, "bob", original_id=held.transaction_id)
-    early = await follow_up("Refund")
+    follow_on = partial(services.order, "bob", original_id=held.transaction_id)
+    early = await follow_on("Refund")
     assert early.reason == Reason.NOT_REFUNDABLE
-    assert (await follow_up("Capture", payment_id=held.payment_id, amount_minor=2)).released_minor == 3
-    assert await follow_up("Refund", payment_id=early.payment_id) == early
-    assert (await follow_up("Refund")).amount_minor == 2
+    assert (await follow_on("Capture", payment_id=held.payment_id, amount_minor=2)).released_minor == 3
+    assert await follow_on("Refund", payment_id=early.payment_id) == early
+    assert (await follow_on("Refund")).amount_minor == 2
     shown = (await services.call("alice", "GetPayment", payment_id=held.transaction_id)).payment
     assert (shown.authorization_state, shown.captured_minor, shown.refunded_minor) == (
         pb.AUTHORIZATION_STATE_CAPTURED,

@@ -1,4 +1,4 @@
-"""Checks each committed follow-up against its original transaction and against earlier follow-ups.
+"""Checks each committed follow-on against its original transaction and against earlier follow-ons.
 
     refund       The refunds of a payment, a capture or a charge add up to no more than its amount. Each is
                  ordered by the account holder who returns the money, or by an operator.
@@ -55,8 +55,8 @@ from nodes.storage.copy import pages
 _APPROVALS = frozenset({Kind.PAYMENT, Kind.AUTHORIZATION, Kind.MANDATE})
 _REQUEST_ENDINGS = _APPROVALS | {Kind.CANCELLATION, Kind.REQUEST_EXPIRY}
 _MANDATE_USES = frozenset({Kind.CHARGE, Kind.REVOCATION, Kind.TERMINATION})
-_FOLLOWUPS = _REQUEST_ENDINGS | _MANDATE_USES | AUTHORIZATION_ENDINGS | {Kind.REFUND, Kind.SETTLEMENT}
-NEED_REFERENCE = _FOLLOWUPS - {Kind.PAYMENT, Kind.AUTHORIZATION}
+_FOLLOW_ONS = _REQUEST_ENDINGS | _MANDATE_USES | AUTHORIZATION_ENDINGS | {Kind.REFUND, Kind.SETTLEMENT}
+NEED_REFERENCE = _FOLLOW_ONS - {Kind.PAYMENT, Kind.AUTHORIZATION}
 _REFUNDABLE = frozenset({Kind.PAYMENT, Kind.CAPTURE, Kind.CHARGE})
 _ANCHORED = frozenset({Period.ANCHORED_WEEK, Period.ANCHORED_MONTH, Period.ANCHORED_QUARTER, Period.ANCHORED_YEAR})
 
@@ -78,12 +78,12 @@ _decode = msgpack.Decoder(Decision).decode
 _decode_key = msgpack.Decoder(IdempotencyKey).decode
 
 
-class FollowupChecker:
-    """Checks follow-ups, and detects transactions that were decided twice.
+class FollowOnChecker:
+    """Checks follow-ons, and detects transactions that were decided twice.
 
     Pass the pages of the gateway's decisions to `feed`, and then call `finish`, which also fills ``duplicates``.
 
-    Every rule applies within one *family*: an original transaction with its follow-ups, or a mandate with the
+    Every rule applies within one *family*: an original transaction with its follow-ons, or a mandate with the
     transactions that use it. The decisions are therefore grouped by family in ``families``, and only one family is
     in memory at a time.
     """
@@ -95,7 +95,7 @@ class FollowupChecker:
         """See `AuditCheckpoint.misfiled`."""
         self._gateway = gateway
         self._families = families
-        self._followups = 0
+        self._follow_ons = 0
         self._add_earlier(self.misfiled)
 
     def feed(self, page: Sequence[Decision]) -> None:
@@ -130,15 +130,15 @@ class FollowupChecker:
             sequence, encoded = decision.sequence, _encode(decision)
             rows.append((_encode(decision.transaction.key), sequence, encoded))
             if family := _family_of(decision):
-                # Twice, so that a follow-up is checked even if its family has no other decision.
+                # Twice, so that a follow-on is checked even if its family has no other decision.
                 rows += [(_encode(family), sequence, encoded)] * 2
-                self._followups += 1
+                self._follow_ons += 1
         self._families.add(rows)
 
     def finish(self) -> list[Finding]:
         """Check each family, and return the findings in the order of their decisions."""
         start, found = self._gateway.chain.start, list[tuple[int, Finding]]()
-        with Progress("auditing the follow-ups", self._followups) as progress:
+        with Progress("auditing the follow-ons", self._follow_ons) as progress:
             for family, members in self._families.groups(at_least=2):
                 try:
                     found += self._check_family(_decode_key(family), map(_decode, members), progress)
@@ -175,7 +175,7 @@ class FollowupChecker:
 
 
 def _family_of(decision: Decision) -> IdempotencyKey | None:
-    """Return the key of the original or the mandate of a committed follow-up, and None for any other decision."""
+    """Return the key of the original or the mandate of a committed follow-on, and None for any other decision."""
     transaction = decision.transaction
     if not transaction.reference or decision.outcome != Outcome.COMMITTED:
         return None
@@ -185,7 +185,7 @@ def _family_of(decision: Decision) -> IdempotencyKey | None:
 
 
 def _related_ids(decision: Decision) -> list[bytes]:
-    """Return the payment IDs under which the earlier decisions that limit a follow-up are found."""
+    """Return the payment IDs under which the earlier decisions that limit a follow-on are found."""
     transaction = decision.transaction
     if not (transaction.reference and (family := _family_of(decision))):
         return []
@@ -196,7 +196,7 @@ def _related_ids(decision: Decision) -> list[bytes]:
 
 
 class _History:
-    """The state of one family so far. Each method records a follow-up, and describes any rule that it breaks."""
+    """The state of one family so far. Each method records a follow-on, and describes any rule that it breaks."""
 
     def __init__(self) -> None:
         self.originals: dict[IdempotencyKey, Transaction] = {}
@@ -435,9 +435,9 @@ def _is_requested(approval: Transaction, request: Transaction) -> bool:
     )
 
 
-def _compare_accounts(followup: Transaction, original: Transaction) -> str | None:
-    accounts = [(followup.payer, followup.payer_bank), (followup.payee, followup.payee_bank)]
-    if followup.kind is Kind.REFUND:
+def _compare_accounts(follow_on: Transaction, original: Transaction) -> str | None:
+    accounts = [(follow_on.payer, follow_on.payer_bank), (follow_on.payee, follow_on.payee_bank)]
+    if follow_on.kind is Kind.REFUND:
         accounts.reverse()
     if accounts != [(original.payer, original.payer_bank), (original.payee, original.payee_bank)]:
         return "its accounts do not match the accounts of its original transaction"

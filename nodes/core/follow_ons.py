@@ -1,4 +1,4 @@
-"""Follow-ups, which are transactions that refer to an earlier transaction, called the *original*.
+"""Follow-on transactions, such as refunds and captures, which refer to an earlier one, called the *original*.
 
 The gateway and the banks enforce the same rules:
 
@@ -12,7 +12,7 @@ The gateway and the banks enforce the same rules:
                  allowance (`nodes.core.mandates`).
     revocation   A mandate is revoked at most once. A termination then informs the banks.
 
-The accounts of a follow-up are copied from the original and never supplied by the caller. The only exception is an
+The accounts of a follow-on are copied from the original and never supplied by the caller. The only exception is an
 approval, which specifies the payer's account. For a charge, a revocation or a termination, the original is the
 transaction that granted the mandate.
 """
@@ -39,14 +39,14 @@ _EXPIRIES = {
     Kind.AUTHORIZATION: (Kind.EXPIRY, Reason.AUTHORIZATION_EXPIRED),
     Kind.REQUEST: (Kind.REQUEST_EXPIRY, Reason.REQUEST_EXPIRED),
 }
-"""For each kind that has a deadline, the follow-up that expires it and the reason for declining any other.
+"""For each kind that has a deadline, the follow-on that expires it and the reason for declining any other.
 
 Both apply from the deadline on.
 """
 
 
-class Followups(Record, frozen=True):
-    """A summary of the committed follow-ups that share one reference.
+class FollowOns(Record, frozen=True):
+    """A summary of the committed follow-ons that share one reference.
 
     ``amount_minor`` is their total amount. ``kind`` is their kind, or the kind with the lowest value if they
     differ.
@@ -56,20 +56,20 @@ class Followups(Record, frozen=True):
     amount_minor: int
 
 
-def add_followup(earlier: Followups | None, kind: Kind, amount_minor: int) -> Followups:
-    """Return the summary ``earlier``, updated to include one more follow-up."""
+def add_follow_on(earlier: FollowOns | None, kind: Kind, amount_minor: int) -> FollowOns:
+    """Return the summary ``earlier``, updated to include one more follow-on."""
     if earlier is None:
-        return Followups(kind, amount_minor)
-    return Followups(min(kind, earlier.kind), amount_minor + earlier.amount_minor)
+        return FollowOns(kind, amount_minor)
+    return FollowOns(min(kind, earlier.kind), amount_minor + earlier.amount_minor)
 
 
-def check_followup(
-    transaction: Transaction, original: Transaction | Entry | None, earlier: Followups | None
+def check_follow_on(
+    transaction: Transaction, original: Transaction | Entry | None, earlier: FollowOns | None
 ) -> Reason:
-    """Return the reason to decline the follow-up ``transaction``, or `Reason.NONE` if it is allowed.
+    """Return the reason to decline the follow-on ``transaction``, or `Reason.NONE` if it is allowed.
 
     ``original`` is the committed transaction that it refers to, and ``earlier`` summarizes the previous
-    follow-ups.
+    follow-ons.
     """
     refers_to = TRAITS[transaction.kind].refers_to
     match refers_to:
@@ -90,7 +90,7 @@ def check_followup(
             assert_never(refers_to)
 
 
-def _check_refund(refund: Transaction, original: Transaction | Entry | None, earlier: Followups | None) -> Reason:
+def _check_refund(refund: Transaction, original: Transaction | Entry | None, earlier: FollowOns | None) -> Reason:
     if original is None or original.kind not in REFUNDABLE:
         return Reason.NOT_REFUNDABLE
     fits = 0 < refund.amount_minor <= refundable_minor(original, earlier)
@@ -98,7 +98,7 @@ def _check_refund(refund: Transaction, original: Transaction | Entry | None, ear
 
 
 def _check_mandate_use(
-    transaction: Transaction, grant: Transaction | Entry | None, earlier: Followups | None
+    transaction: Transaction, grant: Transaction | Entry | None, earlier: FollowOns | None
 ) -> Reason:
     if grant is None or grant.mandate_terms is None or grant.reference is None:
         return Reason.NOT_AUTHORIZED
@@ -112,7 +112,7 @@ def _check_mandate_use(
     return check_charge(transaction.amount_minor, grant.mandate_terms, earlier.amount_minor if earlier else 0)
 
 
-def _check_ending(ending: Transaction, original: Transaction | Entry | None, earlier: Followups | None) -> Reason:
+def _check_ending(ending: Transaction, original: Transaction | Entry | None, earlier: FollowOns | None) -> Reason:
     if original is None or original.kind is not Kind.AUTHORIZATION:
         return Reason.NOT_AN_AUTHORIZATION
     if earlier:
@@ -122,7 +122,7 @@ def _check_ending(ending: Transaction, original: Transaction | Entry | None, ear
 
 
 def check_deadline(kind: Kind, original: Transaction | Entry | None, now_us: int) -> Reason:
-    """Return the reason why a follow-up of this kind is too early or too late, or `Reason.NONE` if it is neither.
+    """Return the reason why a follow-on of this kind is too early or too late, or `Reason.NONE` if it is neither.
 
     ``now_us`` is the time according to the gateway's clock.
     """
@@ -139,7 +139,7 @@ def check_deadline(kind: Kind, original: Transaction | Entry | None, now_us: int
     return Reason.NOT_AUTHORIZED if kind is expiry else Reason.NONE
 
 
-def refundable_minor(original: Transaction | Entry, earlier: Followups | None) -> int:
+def refundable_minor(original: Transaction | Entry, earlier: FollowOns | None) -> int:
     """Return the amount of a payment, capture or charge that has not been refunded."""
     return original.amount_minor - (earlier.amount_minor if earlier else 0)
 

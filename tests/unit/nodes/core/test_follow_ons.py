@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from interbank.blocking import run_without_loop
 from nodes.core.coordinator import Decided, IdempotencyConflict, Request
-from nodes.core.followups import capture_of, expiry_of, refund_of, void_of
+from nodes.core.follow_ons import capture_of, expiry_of, refund_of, void_of
 from nodes.core.limits import UserLimits
 from nodes.core.models import Consent, Kind, Prepare, Reason, Transaction
 from nodes.gateway.batch import Begin, Now, Voted, process_batch
@@ -175,7 +175,7 @@ def test_an_authorization_counts_towards_limits_once_and_its_released_part_no_lo
 
 
 @pytest.mark.parametrize("bank", ["HDFC", "ICICI"])
-def test_a_bank_checks_followups_against_its_own_journal(cluster, bank):
+def test_a_bank_checks_follow_ons_against_its_own_journal(cluster, bank):
     payment, captured, still_open = cluster.paid(), cluster.authorized(), cluster.authorized()
     assert cluster.reasons(refund_of(payment, new_id(), 60), capture_of(captured, new_id(), 1)) == [COMMITTED] * 2
     diverted = replace(capture_of(still_open, new_id(), None), payee="alice", payer="bob")
