@@ -106,15 +106,14 @@ def _is_key_replaced(key: bytes, fingerprint_file: Path) -> bool:
 
 
 def learn_logged_revocations(config: ClusterConfig, keys: Keys) -> None:
-    """Add the commit logs' revocations to a surviving certs/, which may be an old copy."""
+    """Add the commit logs' revocations to a surviving certs/, which may be an old copy. Raises OSError."""
     if not keys.commit_log:
         return
     for record in _read_logged_records([log.folder for log in config.commit_logs()], keys.commit_log):
-        with suppress(CommandError, OSError):
-            known = known_revocations(config.folder)
-            if not covers(known, record.revoked):
-                write_revocations(config.folder, merge([known, record.revoked]))
-                _discard_revoked_essentials(config)
+        known = known_revocations(config.folder)
+        if not covers(known, record.revoked):
+            write_revocations(config.folder, merge([known, record.revoked]))
+            _discard_revoked_essentials(config)
 
 
 def find_lost_revocations(folder: ClusterFolder, keys: Keys, heads: Heads) -> list[str]:

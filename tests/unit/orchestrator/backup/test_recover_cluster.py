@@ -383,6 +383,11 @@ def test_deleted_or_outdated_revocations_are_noticed_even_on_a_share_without_chm
     assert site.recover(accept_loss=True).losses
     site.assert_refused("--accept-loss")
     path.write_bytes(record)
+    with (
+        patch("orchestrator.backup.keys.write_revocations", side_effect=PermissionError),
+        pytest.raises(PermissionError),
+    ):
+        site.recover()
     assert (site.recover().notes, known_revocations(folder)) == ([], revoked)
 
 
