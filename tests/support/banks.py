@@ -3,11 +3,11 @@
 from pathlib import Path
 
 from nodes.bank.batch import BankState, load_state, open_accounts
-from nodes.storage import database_at
+from tests.support.templates import from_template
 
 
 async def open_bank(folder: Path, name: str = "HDFC", **opening_minor: int) -> BankState:
     """Return the state of a bank with these accounts. The caller closes its store."""
-    state = await load_state(name, await database_at(folder / f"{name}.db").open_bank(name))
+    state = await load_state(name, await from_template(folder / f"{name}.db", "bank").open_bank(name))
     await open_accounts(state, opening_minor, "INR", now_us=0)
     return state

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from nodes.storage import database_at
 from tests.support.gateway.administered import Administered
+from tests.support.templates import from_template
 
 
 class SuspendingStore:
@@ -41,7 +41,7 @@ async def open_store(tmp_path):
     stores = []
 
     async def open_store(name="gateway"):
-        stores.append(SuspendingStore(await database_at(tmp_path / f"{name}.db").open_gateway()))
+        stores.append(SuspendingStore(await from_template(tmp_path / f"{name}.db", "gateway").open_gateway()))
         return stores[-1]
 
     yield open_store
