@@ -4,6 +4,7 @@ import json
 import shutil
 from dataclasses import replace
 from datetime import UTC, datetime
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -14,17 +15,19 @@ from nodes.recovery.options import RecoveryOptions
 from nodes.storage.commit_log_process import DirectCaller
 from orchestrator.backup import ship
 from orchestrator.backup.recover_cluster import recover_cluster
+from orchestrator.backup.restic import Restic
 from orchestrator.backup.retention import prune
 from orchestrator.backup.take import NAME_FORMAT
 from orchestrator.cli.backup import backup
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.pki.offsite_keys import ensure_offsite_keys
+from orchestrator.pki.offsite_keys import PASSWORD, ensure_offsite_keys
 from orchestrator.supervisor.shipments import read_shipments, write_shipments
 from tests.support.backups import CONFIG, back_up, saved_keys
 from tests.support.backups import folder as folder
 from tests.support.commit_logs import Logged
 from tests.support.recovery import log_location
+from tests.support.restic_keys import cheapen_key
 from tests.support.tools import require_programs
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -40,6 +43,17 @@ def segmented(folder, monkeypatch):
     cluster = Logged(folder.state)
     cluster.location = log_location(folder.root)
     return cluster
+
+
+@pytest.fixture(autouse=True)
+def _cheapen_new_repositories(folder, monkeypatch):
+    def run(restic, command, *arguments, real=Restic.run, **options):
+        output = real(restic, command, *arguments, **options)
+        if command == "init":
+            cheapen_key(Path(restic.address), (folder.offsite_keys / PASSWORD).read_bytes().strip())
+        return output
+
+    monkeypatch.setattr(Restic, "run", run)
 
 
 def configure(folder, repository="../vault"):
