@@ -6,6 +6,8 @@ import pytest
 
 from tests.benchmarks.batches import COMMITTED, DECLINED, OVERDRAFT_MINOR, Batch, WrongOutcome, make_batches
 
+pytestmark = pytest.mark.slow
+
 
 def take(size):
     return list(islice(make_batches(0, 1000, size), 6400 // size))

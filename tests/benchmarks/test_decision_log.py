@@ -3,7 +3,11 @@
 import asyncio
 import os
 
+import pytest
+
 from tests.benchmarks.decision_log import DecisionLog
+
+pytestmark = pytest.mark.slow
 
 
 async def test_concurrent_decisions_share_a_sync(tmp_path):

@@ -1,9 +1,13 @@
 """The growth benchmark publishes each table separately, and survives a failed section."""
 
+import pytest
+
 from nodes.common.errors import CommandError
 from tests.benchmarks.growth import __main__ as growth
 from tests.benchmarks.growth import operating
 from tests.benchmarks.growth.figures import Figure, Settings, format_figures
+
+pytestmark = pytest.mark.slow
 
 RESTORE_S = operating.duration_title(operating.RESTORE)
 FIGURES = [

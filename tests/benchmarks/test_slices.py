@@ -9,6 +9,8 @@ from nodes.common.errors import CommandError
 from orchestrator.lab.bench.generator import Samples
 from tests.benchmarks.slices import Slice, System, alternate, median_ratio
 
+pytestmark = pytest.mark.slow
+
 
 def test_each_round_starts_with_the_next_contestant():
     order = []

@@ -8,6 +8,8 @@ from tests.benchmarks.chart import draw_chart
 from tests.benchmarks.slices import Slice
 from tests.benchmarks.table import DBOS, FAIR, OURS, Row, format_peers, judge, put_between_marks
 
+pytestmark = pytest.mark.slow
+
 BEGIN, END = "<!-- bench-peers -->", "<!-- /bench-peers -->"
 
 

@@ -13,6 +13,8 @@ from tests.crashes import matrix
 from tests.crashes.matrix import CaseResult, Matrix, make_cases, summarize
 from tests.crashes.scenarios import BANKS, SCENARIOS
 
+pytestmark = pytest.mark.slow
+
 CONFIG = SimpleNamespace(banks=BANKS, addresses=("gateway", *BANKS))
 CRASH = Crash("gateway", get_failpoint("gateway.decision.before-write"), "full")
 PASSED = CaseResult(CRASH, is_hit=True, recovered_after_s=1.0)

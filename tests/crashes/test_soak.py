@@ -6,6 +6,8 @@ from click.testing import CliRunner
 from tests.crashes import soak
 from tests.crashes.soak import Round, summarize
 
+pytestmark = pytest.mark.slow
+
 
 def make_round(seed, *, is_passed=True):
     return Round(seed, is_passed, {"kill": 3, "kill-all": 1}, 100, 7, [0.4, 0.6])

@@ -4,6 +4,8 @@ import pytest
 
 from tests.history.differences import Difference, find_surprises
 
+pytestmark = pytest.mark.slow
+
 RENT, TEA = {"memo": "May", "amount": 300}, {"memo": "green", "amount": 2}
 BEFORE = {"rent": RENT, "tea": TEA}
 WITHOUT_MEMO = BEFORE | {"rent": RENT | {"memo": ""}}

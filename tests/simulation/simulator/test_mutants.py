@@ -21,7 +21,7 @@ _REST = [mutant for mutant in _UNSCRIPTED if mutant not in _SAMPLE]
 @pytest.mark.parametrize(
     "mutants",
     [
-        pytest.param(_SAMPLE, id="every tenth", marks=[pytest.mark.slow, pytest.mark.ci]),
+        pytest.param(_SAMPLE, id="every tenth", marks=pytest.mark.slow),
         pytest.param(_REST, id="the rest", marks=pytest.mark.release),
     ],
 )

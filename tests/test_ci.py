@@ -10,7 +10,7 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-TESTS = Path(__file__).parents[1]
+TESTS = Path(__file__).parent
 OUTSIDE_CI = {
     "e2e/test_chaos_replicated.py",  # test_chaos.py and test_replicated.py cover its two halves.
     "e2e/test_hung_disk.py",  # test_power_cuts.py freezes a real file system.
