@@ -2,6 +2,7 @@
 
 import gc
 import os
+import re
 import signal
 from datetime import UTC
 from pathlib import Path
@@ -28,6 +29,15 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 
 _ALL_IN_CI = tuple(f"{Path(__file__).parent}/{name}/" for name in ("unit", "integration/security"))
+_SLOW_FILE = re.compile(rb"^pytestmark = .*\bmark\.(slow|release)\b", re.MULTILINE)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Keep `make test` from importing the files of which it would run nothing."""
+    is_quick = config.getoption("markexpr") == "not slow and not release"
+    if is_quick and collection_path.match("test_*.py") and _SLOW_FILE.search(collection_path.read_bytes()):
+        return True
+    return None  # False would overrule `norecursedirs` and --ignore.
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -51,7 +51,7 @@ from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 from tests.support.webhooks import receiving
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 NEW_PASSWORD = "plover-quince-Xylem"
 MONTHLY = MandateTerms(per_charge_minor=500, per_period_minor=800, period="month")
@@ -313,8 +313,6 @@ def test_every_route_checks_the_session_the_origin_the_csrf_token_and_the_role(c
                 assert_refused(send(visitor, method, path, csrf_token=token), 403, "csrf")
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("user", sorted(CUSTOMER | STAFF))
 def test_a_role_that_may_not_use_a_route_is_denied_on_the_record_whatever_its_form_contains(
     cluster, visit, routes, user
@@ -398,8 +396,6 @@ def test_without_the_gateway_staff_can_only_watch_the_cluster_and_an_operator_un
 # -- the help desk --------------------------------------------------------------
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_the_help_desk_finds_a_person_and_her_top_up_and_the_overview_counts_it(cluster, visit):
     def read_figures():
         texts = eve.get("/overview/figures/live").texts(".stats strong")
@@ -458,8 +454,6 @@ def test_a_poster_has_the_link_of_the_chosen_account_and_of_no_missing_account(c
     assert visit("shop").get("/account/receive/poster", bank="ICICI").status == 404
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_stall_gets_a_code_for_a_frozen_account_but_not_for_a_closed_one(cluster):
     name = add_user(cluster, "ROLE_CUSTOMER", accounts=[{"bank": "HDFC"}, {"bank": "ICICI"}])
     wait_until(lambda: not any(each.is_pending for each in find_user(cluster, name).accounts), "the accounts")
@@ -477,8 +471,6 @@ def test_a_stall_gets_a_code_for_a_frozen_account_but_not_for_a_closed_one(clust
     assert stall.get("/account/receive/poster").status == 404
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_sale_keeps_its_id_after_a_mistake_or_a_lost_response_and_gets_one_code(cluster, trader):
     _, client, stall = trader
     form = stall.get("/account/receive").form(amount="4")
@@ -500,8 +492,6 @@ def test_a_poster_can_be_printed_while_its_bank_is_unavailable(cluster, visit):
     assert page.texts(".poster code") == [f"{cluster.url}/to/shop@HDFC"]
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_stall_lists_a_capture_but_neither_a_declined_payment_nor_a_refund(cluster, newcomer):
     account, alice = f"{newcomer}@ICICI", cluster.alice
     with cluster.client(newcomer) as owner:
@@ -550,8 +540,6 @@ def open_codes(client):
     return {request.amount_minor: request.url for request in client.payment_requests() if request.status == "open"}
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_phone_shows_its_open_sale_on_every_page_instead_of_starting_another(counter):
     client, start = counter
     other_phone = start.visitor.copy()
@@ -570,8 +558,6 @@ def test_a_phone_shows_its_open_sale_on_every_page_instead_of_starting_another(c
     assert (sale_state(sell(start, "1")), open_codes(client).keys()) == ("new", {9900})
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_sale_that_is_paid_before_its_cancellation_stays_paid_until_its_own_page_moves_on(
     cluster, trader, counter
 ):
@@ -590,7 +576,6 @@ def test_a_sale_that_is_paid_before_its_cancellation_stays_paid_until_its_own_pa
     assert press(first, "/next").texts(".is-paid .amount") == ["₹2.00"]
 
 
-@pytest.mark.slow
 def test_the_undo_of_an_earlier_sale_names_its_payer(cluster, counter):
     client, start = counter
     accounts = [{"bank": "ICICI", "opening_minor": 500}]
@@ -604,8 +589,6 @@ def test_the_undo_of_an_earlier_sale_names_its_payer(cluster, counter):
     assert "Anna S." in cancelled.attribute(".undo", "hx-confirm")
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_sale_that_a_recovery_lost_is_reported_and_its_id_is_not_used_again(counter, monkeypatch):
     _, start = counter
     lost_id = sell(start, "35").attribute("#screen", "data-sale")
@@ -620,8 +603,6 @@ def test_a_sale_that_a_recovery_lost_is_reported_and_its_id_is_not_used_again(co
     assert sell(screen, "35").attribute(".is-open", "data-sale") != lost_id
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_an_expired_code_gives_way_to_the_next_amount(counter, monkeypatch):
     _, start = counter
     monkeypatch.setattr("nodes.web.customers.sale._CODE_LIFETIME_S", 1)
@@ -630,8 +611,6 @@ def test_an_expired_code_gives_way_to_the_next_amount(counter, monkeypatch):
     assert sale_state(reload(start)) == "new"
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_sale_stays_on_the_screen_until_it_is_known_to_be_cancelled(cluster, counter):
     client, start = counter
     form, method = sell(start, "35").form("/cancel"), "checkout.CancelPaymentRequest"
@@ -643,8 +622,6 @@ def test_a_sale_stays_on_the_screen_until_it_is_known_to_be_cancelled(cluster, c
     assert list(open_codes(client)) == [350]
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_an_undo_from_the_amount_screen_reports_a_decline_and_survives_a_lost_response(cluster, trader, counter):
     (name, _, _), (client, start) = trader, counter
     sell(start, "35")
@@ -665,8 +642,6 @@ def test_an_undo_from_the_amount_screen_reports_a_decline_and_survives_a_lost_re
         assert (HOSTILE in "".join(page.texts(".undo"))) == (start.response.url.path == "/till")
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_pairing_link_needs_a_confirmation_and_replaces_neither_a_login_nor_a_till(cluster, trader):
     name, _, stall = trader
     member, first, second = log_in(cluster, "bob"), pairing_code(name, stall), pairing_code(name, stall)
@@ -688,8 +663,6 @@ def test_a_pairing_link_needs_a_confirmation_and_replaces_neither_a_login_nor_a_
     assert (member.get("/till").status, is_logged_in(member)) == (401, True)
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_an_owner_who_unpairs_a_code_too_late_is_told_that_its_till_still_works(cluster, trader):
     name, _, stall = trader
     phone, code = Visitor(cluster.url), pairing_code(name, stall)
@@ -700,8 +673,6 @@ def test_an_owner_who_unpairs_a_code_too_late_is_told_that_its_till_still_works(
         assert (len(page.select("main .notice.red")), phone.get("/till").status) == (notices, status)
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_stall_sees_a_payers_short_name_on_every_page_and_its_till_sees_no_user_name(cluster, trader):
     name, client, stall = trader
     phone, accounts = Visitor(cluster.url), [{"bank": "HDFC", "opening_minor": 100}]
@@ -731,8 +702,6 @@ def test_a_stall_sees_a_payers_short_name_on_every_page_and_its_till_sees_no_use
     assert not stall.get(details.attribute("[hx-get*=attempts]", "hx-get")).text.strip()
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_till_opens_no_other_page_and_reads_nothing_from_the_http_api(cluster, trader, routes):
     name, _, stall = trader
     phone = Visitor(cluster.url)
@@ -896,8 +865,6 @@ def test_a_password_change_ends_other_sessions_and_offers_to_revoke_the_mandates
     assert cluster.shop.mandate(mandate_id).status == "revoked"
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_the_security_screen_warns_of_every_active_key_and_granted_mandate_and_of_no_other(cluster, trader):
     name, client, owner = trader
     oldest, revoked, newest = grant(cluster, name, 3)
@@ -913,8 +880,6 @@ def test_the_security_screen_warns_of_every_active_key_and_granted_mandate_and_o
     assert page.texts(".notice li bdi") == ["kept"]
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_the_audit_log_has_the_browsers_address_and_not_the_consoles(cluster):
     user, visitor = add_user(cluster, "ROLE_CUSTOMER"), Visitor(cluster.url)
     transport = httpx.HTTPTransport(local_address="127.0.0.9", verify=False)
@@ -1084,8 +1049,6 @@ def test_a_transfer_pays_once_through_failures_and_again_only_after_a_warning(cl
         assert state(open_transfer(payer, payee).form(amount=amount).submit()) == "receipt"
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_transfer_leaves_the_chosen_account_and_repeats_only_a_payment_by_the_payer(cluster, trader):
     name, client, owner = trader
     client.refund(cluster.alice.pay("alice@HDFC", f"{name}@ICICI", "3", "INR").transaction_id)
@@ -1095,8 +1058,6 @@ def test_a_transfer_leaves_the_chosen_account_and_repeats_only_a_payment_by_the_
     assert [balance(cluster, f"{name}@{bank}") for bank in ("HDFC", "ICICI")] == [2300, 9400]
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_transfer_shows_no_success_for_money_that_was_refunded_reserved_or_paid_to_another(cluster, visit):
     refunded, elsewhere = (cluster.alice.pay("alice@HDFC", to, "2", "INR") for to in ("shop@HDFC", "bob@HDFC"))
     cluster.shop.refund(refunded.transaction_id)
@@ -1104,8 +1065,6 @@ def test_a_transfer_shows_no_success_for_money_that_was_refunded_reserved_or_pai
         assert visit("alice").get(f"/pay/shop@HDFC~{sent.payment_id}").select(".icon:not(.green)")
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_the_refund_form_offers_what_was_captured_less_what_was_refunded(cluster, visit):
     held = cluster.alice.authorize("alice@HDFC", "shop@HDFC", "5", "INR").transaction_id
     captured = cluster.shop.capture(held, "3", "INR").transaction_id
@@ -1364,8 +1323,6 @@ def test_the_permanent_link_of_a_former_merchant_leads_to_an_ordinary_transfer(c
     wait_until(lambda: open_code().location.startswith("/send/"), "the console to forget the merchant")
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_one_prompt_pays_a_merchants_code_once_from_an_account_that_covers_it(cluster, trader):
     name, _, owner = trader
     device = add_passkey(owner.get("/security").form("/passkeys", name="Phone", password=f"{name}123"))
@@ -1420,8 +1377,6 @@ def test_a_payer_logs_in_and_pays_once_from_the_chosen_account_however_many_tabs
     assert not [log for log in cluster.config.folder.logs.rglob("*.*") if secret in log.read_bytes()]
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize("capture", ["automatic", "manual"])
 def test_of_two_people_who_pay_one_code_at_once_only_the_payer_ever_sees_a_success(cluster, visit, capture):
     request, link = ask(cluster, capture=capture)
@@ -1444,8 +1399,6 @@ def test_of_two_people_who_pay_one_code_at_once_only_the_payer_ever_sees_a_succe
         assert state(anonymous.form(user=user, password=f"{user}123").submit().follow()) == shown
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_link_shows_nobody_a_success_after_a_cancellation_a_release_or_a_full_refund(cluster, visit):
     asked = [ask(cluster, payer="alice", capture=capture) for capture in ("automatic", "manual", "automatic")]
     cancelled, released, refunded = (request for request, _ in asked)
@@ -1532,8 +1485,6 @@ def test_a_reservation_is_not_called_a_payment_nor_an_anchored_period_a_calendar
         assert ("calendar" in page.text) == (period == "month")
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_the_approval_page_chooses_an_account_that_can_pay_but_no_other_after_a_decline(cluster, trader):
     _, _, payer = trader
     assert payer.get(ask(cluster, "20")[1]).form().fields["bank"] == ["HDFC"]
@@ -1545,8 +1496,6 @@ def test_the_approval_page_chooses_an_account_that_can_pay_but_no_other_after_a_
     assert drawing.partition("<path")[2] in payer.get(f"{link}/qr.svg").text
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_mandate_with_an_anchored_period_is_granted_on_the_page_and_shows_what_was_charged(cluster, visit):
     request, link = ask(cluster, None, mandate=replace(MONTHLY, period="anchored_year"))
     assert state(log_in(cluster, "bob", at=link).get(link).form().submit().follow()) == "receipt"
@@ -1777,8 +1726,6 @@ def test_the_history_the_statement_and_the_export_list_each_payment_once(cluster
     assert owner.get("/account/statement?first=2999-01-01").status == 400
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_the_history_finds_the_payments_of_an_order_a_request_or_a_mandate_and_stays_filtered(cluster, visit):
     [mandate_id], (request, _) = grant(cluster, "alice"), ask(cluster, "4")
     cluster.shop.charge(mandate_id, "3", "INR")
@@ -1794,8 +1741,6 @@ def test_the_history_finds_the_payments_of_an_order_a_request_or_a_mandate_and_s
     assert visit("eve").get("/payments/live?end_to_end_id=B-5").texts(".payments a") == ["₹5.00"]
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_searches_and_exports_use_the_days_of_the_clusters_time_zone(cluster, visit, monkeypatch):
     cluster.alice.pay("alice@HDFC", "shop@HDFC", "1", "INR", end_to_end_id="B-6")
     paid = next(cluster.alice.history())
@@ -1813,8 +1758,6 @@ def test_searches_and_exports_use_the_days_of_the_clusters_time_zone(cluster, vi
     assert [field.value for field in fields] == ["2026-03-01", "2026-03-15"]
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_long_statement_is_shortened_only_on_the_page_and_covers_the_chosen_accounts(trader, monkeypatch):
     async def read_small_parts(*arguments):
         async for part in read_parts(*arguments):
@@ -1835,8 +1778,6 @@ def test_a_long_statement_is_shortened_only_on_the_page_and_covers_the_chosen_ac
     assert "camt.053.001.02" in text
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_the_lists_of_requests_and_mandates_continue_with_the_same_user_and_filter(cluster, visit, trader):
     name, client, owner = trader
     for amount in "123":
@@ -2036,8 +1977,6 @@ def test_a_webhook_secret_needs_the_password_and_only_its_owner_controls_the_end
     assert not page.form("/delete").submit().follow().select(".items li")
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_payments_page_lists_the_webhooks_about_it_and_its_request_newest_first(cluster, trader, tmp_path):
     def wait_for_attempts(count):
         wait_until(lambda: len(owner.get("/account/webhooks/attempts").select(".event")) >= count, "the webhooks")
@@ -2094,8 +2033,6 @@ def test_staff_search_payments_by_key_party_amount_day_and_id(cluster, visit, ne
     assert [get(f"/payments{rest}").status for rest in ("/rent", "?window=99", f"/{uuid4()}")] == [400, 404, 404]
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_each_screen_tells_a_users_accounts_apart_and_deducts_what_is_reserved(cluster, visit, trader):
     (name, client, owner), get = trader, visit("eve").get
     client.authorize(f"{name}@ICICI", "alice@ICICI", "30", "INR")
@@ -2109,8 +2046,6 @@ def test_each_screen_tells_a_users_accounts_apart_and_deducts_what_is_reserved(c
     assert {get(f"/account{tab}").location for tab in ("", "/mandates", "/requests")} == {"/accounts"}
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_no_screen_hides_that_a_bank_is_unavailable(cluster, visit):
     for method, path, status in (
         ("payments.GetBalance", "/account?user=bob", 200),
@@ -2164,8 +2099,6 @@ def test_an_operator_deposits_freezes_and_closes_and_the_owner_does_not_see_why(
     assert [(page.status, "why-freeze" in page.text) for page in pages] == [(200, True), (200, False)]
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_file_of_deposits_or_withdrawals_moves_its_money_once(cluster, newcomer, tmp_path):
     for verb, amount, expected_minor in (("deposit", "2,50", 10_250), ("withdraw", "all", 0)):
         (path := tmp_path / "rows.csv").write_text(f"account;amount\n{newcomer}@ICICI;{amount}\n")
@@ -2311,8 +2244,6 @@ def test_a_link_survives_previews_and_mistakes_and_every_bad_link_gets_the_same_
     assert (status, user in text) == (404, False)
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_every_link_opens_with_the_punctuation_that_followed_it_in_a_mail(cluster, visit, trader):
     name, _, stall = trader
     visitor, code, (request, path) = Visitor(cluster.url), pairing_code(name, stall), ask(cluster)
@@ -2380,8 +2311,6 @@ def test_an_operator_sets_and_removes_limits_and_a_merchant_and_opens_an_account
     assert visit("dave").get(f"/users/{newcomer[:-1]}").status == 404
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_user_gets_everything_in_the_form_and_the_receipt_has_the_equivalent_command(cluster, visit):
     def submit(user, verb, query, **typed):
         [command] = user_form(visit("dave"), user, verb, **query).submit(**typed).texts(".command")
@@ -2473,8 +2402,6 @@ def test_a_window_is_closed_once_and_is_reported_as_settled_only_if_no_debt_rema
     assert not dave.get("/settlement").select(".badge.amber")
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_an_auditors_spreadsheets_agree_with_the_banks_and_suit_her_browser(cluster, visit):
     def download(path):
         return read_csv(eve.get(path).follow(".button[href*=export]"))
@@ -2540,8 +2467,6 @@ def test_a_proposed_deposit_is_made_once_and_only_if_another_operator_accepts_it
     assert balance(cluster, "bob@HDFC") == before + 500
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_a_reversal_needs_a_second_operator_and_the_money_and_tells_both_parties_why(
     cluster, visit, trader, second_operator
 ):
@@ -2579,8 +2504,6 @@ def test_a_reversal_needs_a_second_operator_and_the_money_and_tells_both_parties
         assert (who.split()[-1], why) == ("dave", HOSTILE)
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_racing_refunds_and_reversals_repay_once_and_count_as_no_deposit_or_withdrawal(cluster, trader):
     name, stall, _ = trader
     before = cluster.admin.get_window_with_balances(0).balances

@@ -10,7 +10,7 @@ from tests.support.logs import read_lines
 from tests.support.lost_holds import HOLDS, LOST, insert_holds
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 
 
 def run_json(cluster, *args):
@@ -21,6 +21,8 @@ def pay(amount):
     return f"pay bob@HDFC {amount} from ICICI"
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_the_gateway_is_recovered_from_an_old_copy_and_an_operator_resolves_the_unknown_payment(cluster):
     cluster.shell("alice", pay(10))
     backup = run_json(cluster, "backup")["backup"]

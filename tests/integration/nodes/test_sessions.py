@@ -14,7 +14,7 @@ from tests.support.credentials import make_token_key, swap_in
 from tests.support.running_nodes import DEADLINE_S
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 CODE = grpc.StatusCode
 FAR_FUTURE = 2**35
 

@@ -15,7 +15,7 @@ from tests.support.logs import read_lines
 from tests.support.running_nodes import DEADLINE_S, RunningNodes
 from tests.support.timing import until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 
 async def test_status_and_health_answer_during_a_commit_and_shutdown_waits_for_it(tmp_path, monkeypatch):

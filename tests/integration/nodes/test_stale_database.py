@@ -10,7 +10,7 @@ from tests.support.logs import read_lines
 from tests.support.running_nodes import RunningNodes
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 
 @pytest.mark.parametrize("has_checkpoints", [True, False])
@@ -37,8 +37,6 @@ def test_a_committed_payment_is_not_aborted_where_it_is_still_held(tmp_path, has
         assert nodes.status("ICICI").bank.in_doubt == 1
 
 
-@pytest.mark.ci
-@pytest.mark.slow
 def test_one_bank_stops_a_gateway_that_lacks_only_its_last_payment(tmp_path):
     database, copy = tmp_path / "gateway.db", tmp_path / "copy.db"
     with RunningNodes(tmp_path) as nodes:

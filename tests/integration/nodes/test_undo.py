@@ -17,7 +17,7 @@ from tests.support.failpoints import held_at
 from tests.support.running_nodes import DEADLINE_S, RunningNodes, UserClient
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 SERVICES = (
     (checkout_pb2, checkout_pb2_grpc.CheckoutServiceStub),

@@ -10,7 +10,7 @@ from nodes.core.models import BY_OPERATOR, THE_BANK, Kind
 from tests.integration.security.target import CODE, NO, vote_on
 from tests.support.prepares import make_prepare
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 CHANGE, VOID, LIST = (f"AccountService/{each}" for each in ("ChangeAccount", "VoidAuthorization", "ListAccounts"))
 
 

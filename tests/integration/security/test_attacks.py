@@ -49,7 +49,7 @@ from tests.support.raw_http2 import (
 )
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 LOGIN = "PaymentService/Login"
 PAY = "PaymentService/Pay"

@@ -8,7 +8,7 @@ from tests.integration.security.target import CODE, transact_request
 from tests.support.logs import read_lines
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 def read(target, name):

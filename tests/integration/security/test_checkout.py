@@ -7,7 +7,7 @@ import pytest
 from interbank.v1 import checkout_pb2 as pb
 from tests.integration.security.target import CODE
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 INVALID, DENIED, NOT_FOUND = CODE.INVALID_ARGUMENT, CODE.PERMISSION_DENIED, CODE.NOT_FOUND
 MERCHANT, PAYER, STRANGER = "charlie", "alice", "bob"

@@ -9,7 +9,7 @@ from interbank.v1 import bank_pb2, payment_pb2
 from tests.integration.security.target import NO, vote_on
 from tests.support.prepares import altered, make_prepare
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 HOUR_US = 3_600_000_000
 
 

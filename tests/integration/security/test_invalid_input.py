@@ -14,7 +14,7 @@ from nodes.core.models import DecisionMessage, Kind, MandateTerms, Period
 from tests.integration.security.target import CODE, AttackTarget, CallResult, transact_request
 from tests.support.prepares import make_prepare
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 Attack = Callable[[AttackTarget], CallResult]
 OUT_OF_INT64 = 2**63

@@ -11,7 +11,7 @@ from tests.integration.security.target import CODE
 from tests.support.logs import read_lines
 from tests.support.registry import banks_request, cached_hash, users_request
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 WHY = {"actor": "priya", "reason": "why"}
 REQUESTS = {
     "ApplyUsers": users_request([]),

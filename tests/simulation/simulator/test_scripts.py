@@ -22,6 +22,8 @@ def test_a_script_passes(script):
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_script_fails_with_its_mutant(name):
     with applied(_BY_NAME[name]):
         violation = SCRIPTS[name].find_violation()

@@ -23,6 +23,8 @@ from tests.support.every_kind import authorization, new_id, payment, write_histo
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.rule_bugs import BUGS
 
+pytestmark = pytest.mark.slow
+
 
 def audit_now(cluster, since=None):
     """Audit a cluster whose databases are open. The checkpoint goes through JSON, as it does in a file."""
@@ -96,7 +98,6 @@ def test_a_chain_of_incremental_audits_has_the_reports_and_checkpoints_of_full_a
     assert max(incremental.checked[0] for incremental, _ in audits) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "mutants"),
     [pytest.param(scenario, mutants, id=name) for scenario, bugs in BUGS.items() for name, _, mutants in bugs],

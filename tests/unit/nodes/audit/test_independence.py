@@ -20,6 +20,8 @@ from tests.support.rule_bugs import (
     charge_at,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def findings_of(scenario, folder):
     cluster = InProcessCluster(folder)

@@ -11,6 +11,8 @@ from orchestrator.config.ports import reserve_port
 from tests.support.timing import until
 from tests.support.tools import require_programs
 
+pytestmark = pytest.mark.slow
+
 PUBLIC = "https://pay.example.org"
 NGINX = """daemon off; master_process off; pid nginx.pid; events {{}}
 http {{

@@ -61,6 +61,7 @@ async def test_unverified_credentials_are_logged_only_as_a_claim_and_without_the
         assert token[-16:] not in str(line)
 
 
+@pytest.mark.slow
 async def test_a_server_keeps_no_api_key_after_its_request(send):
     backwards = new_api_key("eve")[::-1]
     await send("GET /echo", f"Authorization: Bearer {backwards[::-1]}")

@@ -36,6 +36,8 @@ from tests.support.recovery import (
     refuse_losses,
 )
 
+pytestmark = pytest.mark.slow
+
 OPENING = {"alice": OPENING_MINOR, "bob": OPENING_MINOR}
 
 
@@ -165,7 +167,6 @@ def test_two_banks_that_were_lost_together_are_recovered_one_after_the_other(clu
     assert findings(cluster) == []
 
 
-@pytest.mark.slow
 def test_a_bank_that_is_lost_again_is_recovered_again(cluster, tmp_path):
     lose(cluster)
     recover(cluster)
@@ -249,7 +250,6 @@ def test_the_hold_of_an_older_attempt_is_posted_for_the_attempt_that_committed(t
     assert findings(cluster) == []
 
 
-@pytest.mark.slow
 def test_a_hold_that_needs_a_heuristic_decision_is_kept(cluster, tmp_path):
     again = InProcessCluster(tmp_path)
     unknown = again.pay(9, missed_by="HDFC ICICI")
@@ -292,7 +292,6 @@ def test_a_heuristic_commit_of_another_attempt_than_the_decided_one_is_replayed(
 
 
 @pytest.mark.parametrize("is_old", [True, False], ids=["old copy", "lost"])
-@pytest.mark.slow
 def test_the_gateway_is_recovered_from_a_recovered_ledger(cluster, tmp_path, is_old):
     lose(cluster)
     recover(cluster)
@@ -405,7 +404,6 @@ def test_a_gateway_copy_older_than_a_recovered_ledger_is_rolled_forward_from_it(
 
 
 @pytest.mark.parametrize("is_old", [True, False], ids=["old copy", "lost"])
-@pytest.mark.slow
 def test_a_recovery_that_crashes_before_the_gateway_records_it_can_be_repeated(cluster, monkeypatch, is_old):
     before = read_accounts(cluster)
     lose(cluster)

@@ -19,6 +19,8 @@ from tests.support.every_kind import write_history
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
 from tests.support.recovery import declare_in_file, open_store, rebuild_bank, rebuild_gateway
 
+pytestmark = pytest.mark.slow
+
 OPENING = dict.fromkeys(("alice", "bob"), OPENING_MINOR)
 
 
@@ -41,7 +43,6 @@ def pay(folder, times=1, **options):
 
 
 @pytest.mark.parametrize("write", [write_history, write_checkout_history])
-@pytest.mark.slow
 def test_a_copy_from_before_any_batch_rolls_forward_to_the_original(tmp_path, monkeypatch, write):
     copies, numbers, send = {bank: [] for bank in BANKS}, count(), InProcessCluster.send
 

@@ -31,6 +31,8 @@ from tests.support.recovery import (
     recover_files,
 )
 
+pytestmark = pytest.mark.slow
+
 BANKS = "HDFC", "ICICI"
 
 
@@ -46,7 +48,6 @@ def restart(cluster):
 
 
 @pytest.mark.parametrize("lost", [(), BANKS, ("gateway",), ("gateway", *BANKS)], ids=" ".join)
-@pytest.mark.slow
 def test_a_rebuilt_cluster_behaves_like_the_original(history, tmp_path, lost):
     paths = history.cluster.copy(tmp_path).paths
     for node in lost:

@@ -19,6 +19,8 @@ from tests.support.in_process_cluster import OPENING_MINOR
 from tests.support.recovery import declare_accounts, open_store, recover_files
 from tests.support.recovery_site import read_dropped
 
+pytestmark = pytest.mark.slow
+
 UNKNOWN = ChainHead(99, 99, bytes(32))
 INVENTED = Transaction(bytes(16), "alice", "SBI", "bob", "SBI", 1, "INR", "")
 
@@ -40,7 +42,6 @@ def invent_checkpoint(nodes):
 
 @pytest.mark.parametrize("is_gateway_lost", [False, True])
 @pytest.mark.parametrize("lie", [post_invented_payment, invent_epoch, invent_checkpoint])
-@pytest.mark.slow
 def test_a_claim_without_proof_is_not_believed_and_its_postings_are_listed(tmp_path, lie, is_gateway_lost):
     cluster = Logged(tmp_path)
     with cluster.running() as nodes:

@@ -26,6 +26,8 @@ from tests.support.recovery import logging_commits, open_store, read_truncations
 from tests.support.statuses import warning_codes
 from tests.support.timing import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def cluster(tmp_path):

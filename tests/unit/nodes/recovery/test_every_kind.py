@@ -18,6 +18,8 @@ from tests.support.every_kind import (
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
 from tests.support.recovery import open_store, rebuild_bank, rebuild_gateway
 
+pytestmark = pytest.mark.slow
+
 OPENINGS = dict.fromkeys(("alice", "bob"), OPENING_MINOR)
 
 

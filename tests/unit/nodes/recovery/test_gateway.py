@@ -23,6 +23,8 @@ from tests.support.databases import alter, rehash_chain
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
 from tests.support.recovery import commit_resolution, declare_in_file, open_store, rebuild_gateway, recover_files
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def original(tmp_path_factory):

@@ -20,6 +20,8 @@ from tests.support.recovery import log_location, logging_commits, open_store, re
 from tests.support.recovery_site import original as original
 from tests.support.recovery_site import site as site
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def lost(site):

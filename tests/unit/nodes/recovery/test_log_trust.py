@@ -28,6 +28,8 @@ from tests.support.credentials import COMMIT_LOG_KEY as KEY
 from tests.support.recovery import log_location
 from tests.support.timing import wait_until
 
+pytestmark = pytest.mark.slow
+
 OTHER_KEY = bytes(32)
 EMPTY = LogPosition()
 FORGED = Commit(999, rows=[RowChange("session", [Session("forged", "alice", "", "", "", 1.0, 2e9)])])
@@ -106,7 +108,6 @@ def used(tmp_path):
 # -- damage and forgery ---------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_a_flipped_bit_anywhere_in_a_segment_ends_the_trusted_part_and_fails_the_audit(location):
     for index, segment in enumerate(extend(location, 4)):
         for offset in flips(segment):
@@ -117,7 +118,6 @@ def test_a_flipped_bit_anywhere_in_a_segment_ends_the_trusted_part_and_fails_the
     assert check(location) == ([], [])
 
 
-@pytest.mark.slow
 def test_a_flipped_bit_in_a_compressed_segment_fails_the_audit_unless_the_format_ignores_it(location):
     closed, current = extend(location, 3)
     data = closed.read_bytes()

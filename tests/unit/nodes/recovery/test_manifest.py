@@ -14,6 +14,8 @@ from tests.support.backups import flip_a_byte, read_files, restore_and_audit, re
 from tests.support.backups import folder as folder
 from tests.support.in_process_cluster import InProcessCluster
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def backup(folder):

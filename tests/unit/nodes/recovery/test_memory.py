@@ -26,6 +26,8 @@ from tests.support.recovery import (
     recover_files,
 )
 
+pytestmark = pytest.mark.slow
+
 ROUNDS = 30, 120
 DECISIONS_PER_ROUND = 3
 SMALL_BUFFERS = {
@@ -127,7 +129,6 @@ def count_peak_objects(recover, history, copy):
 
 
 @pytest.mark.parametrize("recover", [recover_bank, recover_from_log, recover_from_banks, go_back])
-@pytest.mark.slow
 def test_a_recovery_keeps_nothing_for_each_decision(histories, tmp_path, recover):
     short, long = histories
     _, in_short, in_long = (  # The first run fills the caches of the program.

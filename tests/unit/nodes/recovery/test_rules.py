@@ -23,6 +23,8 @@ from nodes.core.records import BankRecords, Chain
 from nodes.core.replay import RecoveryError, replay
 from nodes.recovery.rules import rebuild_decisions, trace_journals
 
+pytestmark = pytest.mark.slow
+
 ID = bytes(15) + b"a"
 KEY = ID, "alice"
 PAYMENT = Transaction(ID, "alice", "SBI", "bob", "HDFC", 5, "INR", LOST_MEMO)

@@ -10,6 +10,8 @@ from nodes.storage.errors import CorruptDatabase, DamagedPage, DatabaseError
 from nodes.storage.postgres.schema import table_names
 from tests.support.databases import damage, released_database
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def location(postgres):

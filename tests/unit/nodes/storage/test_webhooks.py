@@ -15,6 +15,8 @@ from nodes.storage.errors import DatabaseError, DatabaseInUse, DatabaseUnavailab
 from nodes.storage.webhooks import Position, WebhookStore
 from tests.support.webhook_records import OTHER, SHOP, attempt, delivery
 
+pytestmark = pytest.mark.slow
+
 BOBS = Endpoint("we_3", "bob", "https://bob.example/", "whsec_c", "start", 3.0)
 ALICES, START = [SHOP.id, OTHER.id], Position("start")
 
@@ -100,7 +102,6 @@ async def test_an_attempt_reschedules_or_finishes_its_delivery_which_can_be_retr
     assert await store.pending(SHOP.id, 1) == [delivery(1)]
 
 
-@pytest.mark.slow
 async def test_the_delivery_of_an_event_to_one_endpoint_leaves_the_other_endpoints_alone(store):
     await store.enqueue(OTHER.id, [waiting := delivery(1, endpoint=OTHER)], "start")
     await store.enqueue(SHOP.id, [delivery(1)], "c1")
@@ -111,7 +112,6 @@ async def test_the_delivery_of_an_event_to_one_endpoint_leaves_the_other_endpoin
     assert (await store.position(OTHER.id), await store.pending(OTHER.id, 9)) == (START, [waiting])
 
 
-@pytest.mark.slow
 async def test_a_notice_that_arrives_while_the_sender_acts_on_others_is_kept(store):
     await store.notify(SHOP.id)
     seen = await store.notices()
@@ -175,7 +175,6 @@ async def test_the_store_of_another_cluster_is_refused(location):
 
 
 @pytest.mark.parametrize("location", ["postgres"], indirect=True)
-@pytest.mark.slow
 async def test_the_store_is_unavailable_while_postgres_is_down_and_then_reconnects(store, postgres):
     postgres.stop()
     try:

@@ -29,6 +29,8 @@ from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.key_file import save_keys
 from tests.support.described import node
 
+pytestmark = pytest.mark.slow
+
 BACKUPS = "backups: {offsite: /mnt/vault}\n"
 HASH = hash_password("a long one")
 
@@ -303,7 +305,6 @@ def test_a_provider_that_cannot_be_used_or_has_a_weakened_check_is_reported(fold
     assert "hunter2" not in str(lines)
 
 
-@pytest.mark.slow
 def test_a_commit_log_and_backups_on_the_disk_of_the_databases_are_reported(folder, monkeypatch):
     monkeypatch.setattr("orchestrator.admin.disks._find_device", lambda _: 1)
     assert [(result.check, result.status) for result in problems(folder)] == [
@@ -312,7 +313,6 @@ def test_a_commit_log_and_backups_on_the_disk_of_the_databases_are_reported(fold
     ]
 
 
-@pytest.mark.slow
 def test_a_certificate_that_expires_soon_is_reported(folder, monkeypatch):
     monkeypatch.setattr("orchestrator.pki.certificates.LEAF_LIFETIME", timedelta(days=20))
     folder.certificate("HDFC").unlink()
@@ -320,7 +320,6 @@ def test_a_certificate_that_expires_soon_is_reported(folder, monkeypatch):
     assert [(result.check, result.detail[:4]) for result in problems(folder)] == [("certificates", "HDFC")]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("in_force", [True, False])
 def test_users_without_a_usable_passkey_and_a_missing_second_approver_are_reported(folder, monkeypatch, in_force):
     settings = "console: {}\nrequire_staff_passkeys: true\nsecond_approver: true"

@@ -266,6 +266,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 def test_each_alert_fires_for_its_fault_and_not_for_an_ordinary_failover(tmp_path):
     assert [rule["alert"] for rule in RULES] == [f"Interbank{name}" for name in CASES]
     tests = [

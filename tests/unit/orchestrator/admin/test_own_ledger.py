@@ -33,6 +33,8 @@ from tests.support.every_kind import opening
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
 from tests.support.recovery import declare_in_file, open_store, rebuild_gateway, recover_files
 
+pytestmark = pytest.mark.slow
+
 OUTBOX = {"": '{"generation": "abc", "position": 2, "last_id": "x"}'}
 DIFFERENT = ReconcileResponse(
     difference_count=1, differences=[{"account": "bob", "missing_minor": "-250"}], digest="1"
@@ -89,7 +91,6 @@ def test_an_audit_of_the_files_says_what_it_does_not_cover(folder, run):
     assert summary.startswith("money OK 40.00 INR, not counting the balances at SBI |")
 
 
-@pytest.mark.slow
 def test_a_bank_that_goes_back_in_time_is_stopped_and_the_command_says_so(folder, run):
     assert run("backup", "saved").code == 0
     assert not is_stopped(folder)
@@ -147,7 +148,6 @@ def test_a_recovery_of_the_gateway_does_not_stop_the_bank(folder, run):
     assert_intact(run)
 
 
-@pytest.mark.slow
 def test_a_migration_carries_the_outbox(folder, run, postgres):
     target = replace(postgres.create_database("own"), cluster_id=folder.read_cluster_id())
     set_database(folder.root, "SBI", target.url, target.password_file)
@@ -205,7 +205,6 @@ def test_an_amount_that_is_no_integer_is_rejected():
         validate_reconciliation(ReconcileResponse(unapplied_minor={"bob": "1e9"}))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("reply", ["y\n", "n\n", ""])
 def test_a_correction_is_shown_and_confirmed_and_reports_only_what_is_newly_unapplied(
     bank, run, monkeypatch, reply

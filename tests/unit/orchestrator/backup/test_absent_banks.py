@@ -35,6 +35,8 @@ from tests.support.every_kind import assert_behaves_like, close, settle, write_h
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.recovery import open_store, record_retirement
 
+pytestmark = pytest.mark.slow
+
 
 @contextmanager
 def absent(folder, bank):
@@ -85,7 +87,6 @@ def test_an_absent_bank_hides_no_finding_at_another_bank(folder):
     assert "money" in {finding["check"] for finding in json.loads(done.stdout)["findings"]}
 
 
-@pytest.mark.slow
 def test_backups_stay_incremental_during_and_after_absences(folder):
     save_as(folder, "0")
     for number, (bank, checked) in enumerate([("HDFC", 1), ("HDFC", 1), ("ICICI", 3)], 1):
@@ -99,7 +100,6 @@ def test_backups_stay_incremental_during_and_after_absences(folder):
     assert read_rows(folder.root / "backups/4") == read_rows(save_as(folder, "full"))
 
 
-@pytest.mark.slow
 def test_a_retired_bank_is_no_gap_in_an_audit_or_a_backup(folder):
     option = f"--checkpoint={folder.root / 'audited.json'}"
     assert audit(folder, option).exit_code == 0
@@ -120,7 +120,6 @@ def test_a_retired_bank_is_no_gap_in_an_audit_or_a_backup(folder):
 
 @pytest.mark.parametrize("has_older_copy", [True, False])
 @pytest.mark.parametrize("command", ["restore", "restore --unauthenticated", "recover"])
-@pytest.mark.slow
 def test_a_backup_without_a_bank_brings_back_a_history_of_every_kind(folder, has_older_copy, command):
     lose_databases(folder)
     InProcessCluster(folder.state).stop()
@@ -142,7 +141,6 @@ def test_a_backup_without_a_bank_brings_back_a_history_of_every_kind(folder, has
 
 
 @pytest.mark.parametrize("lie", ["balance", "checkpoint", "opening"])
-@pytest.mark.slow
 def test_a_running_bank_that_lies_raises_an_alarm_but_does_not_prevent_a_backup(folder, run_banks, lie):
     monday = save_as(folder, "monday")
     pay(folder)
@@ -177,7 +175,6 @@ def test_a_bank_that_posts_a_payment_between_other_banks_is_blamed(folder):
     ]
 
 
-@pytest.mark.slow
 def test_a_running_gateway_with_altered_records_is_not_backed_up_at_the_banks_expense(folder, run_banks):
     alter(folder.database("gateway"), "UPDATE decision SET amount_minor = 1")
     run_banks(list)

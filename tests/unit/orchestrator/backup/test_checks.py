@@ -26,6 +26,8 @@ from tests.support.recovery_site import flip
 from tests.support.recovery_site import original as original
 from tests.support.recovery_site import site as site
 
+pytestmark = pytest.mark.slow
+
 RECORDS = {"gateway": "decision", "HDFC": "journal"}
 
 
@@ -130,7 +132,6 @@ def list_alterations(path):
                         yield f'UPDATE OR IGNORE "{table}" SET "{name}" = {value.format(f"[{name}]")} {first}'
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("node", RECORDS)
 def test_a_full_audit_reports_every_alteration_that_a_backup_from_scratch_reports(folder, run_banks, node):

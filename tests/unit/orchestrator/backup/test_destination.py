@@ -14,6 +14,8 @@ from nodes.common.lock import file_lock
 from tests.support.backups import back_up, pay, restore_and_audit
 from tests.support.backups import folder as folder
 
+pytestmark = pytest.mark.slow
+
 
 def refuse(monkeypatch, share, module, name, code):
     """Make a system call fail for the files below ``share``. ``fsync`` fails only for directories."""

@@ -25,6 +25,8 @@ from orchestrator.pki.certificates import REVOKED, ensure_certificates, list_cer
 from orchestrator.pki.hmac_keys import require_backup_key
 from orchestrator.pki.key_file import read_key_file, unsaved_keys_warning
 
+pytestmark = pytest.mark.slow
+
 PROXY = "\noutgoing_proxy:\n  url: http://localhost:3128\n  credentials_file: proxy.secret\n"
 
 

@@ -9,6 +9,8 @@ from interbank import Unavailable
 from nodes.common.errors import CommandError
 from orchestrator.backup import recover_bank as online
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("state", "waits"), [("BACKOFF", True), ("FATAL", False), (None, False)])
 def test_a_gateway_that_restarts_is_awaited_and_a_cluster_that_is_down_is_not(monkeypatch, state, waits):

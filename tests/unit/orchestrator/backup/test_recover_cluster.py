@@ -42,6 +42,8 @@ from tests.support.recovery_site import site as site
 from tests.support.registry import seed_registry
 from tests.support.running_cluster import with_setting
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("has_backup", [True, False], ids=["a backup", "no backup"])
 @pytest.mark.parametrize(
@@ -75,7 +77,6 @@ def test_exactly_the_affected_databases_are_recovered_and_the_old_ones_kept(site
 
 
 @pytest.mark.parametrize("is_started", [True, False])
-@pytest.mark.slow
 def test_further_disasters_are_recovered_exactly_from_the_same_backup(site, is_started):
     for lost in (NODES, ["gateway", "SBI"], ["HDFC"], ["gateway"]):
         before = site.contents()
@@ -90,7 +91,6 @@ def test_further_disasters_are_recovered_exactly_from_the_same_backup(site, is_s
 
 
 @pytest.mark.parametrize("point", ["log", *NODES])
-@pytest.mark.slow
 def test_an_interrupted_recovery_can_be_repeated(site, point):
     site.suffer(gateway="late", HDFC="lost", ICICI="early", SBI="late")
     swap = SqliteDatabase.replace_with
@@ -112,7 +112,6 @@ def test_an_interrupted_recovery_can_be_repeated(site, point):
 
 @pytest.mark.parametrize("node", ["gateway", "HDFC"])
 @pytest.mark.parametrize("is_old", [True, False], ids=["an old copy", "current"])
-@pytest.mark.slow
 def test_an_altered_record_that_only_a_full_audit_finds_is_repaired(site, monkeypatch, node, is_old):
     monkeypatch.setattr("nodes.storage.verify._ENTRIES_MAX", 1)
     if is_old:
@@ -136,7 +135,6 @@ def test_a_password_that_was_planted_in_a_stale_database_is_not_recovered(site):
 
 
 @pytest.mark.parametrize("name", ["backup.json", "state/gateway.db", "state/SBI.db"])
-@pytest.mark.slow
 def test_a_damaged_backup_is_skipped_but_fails_a_rehearsal(site, name):
     flip((second := site.back_up("second")) / name)
     site.lose("state")
@@ -145,7 +143,6 @@ def test_a_damaged_backup_is_skipped_but_fails_a_rehearsal(site, name):
     assert site.contents() == site.before
 
 
-@pytest.mark.slow
 def test_deleted_segments_are_a_gap_only_for_a_backup_that_does_not_cover_them(site, monkeypatch):
     monkeypatch.setattr("nodes.storage.commit_log.SEGMENT_BYTES", 1)
     monkeypatch.setattr("nodes.telemetry.archives.Archiver._compress", lambda *_: None)
@@ -181,7 +178,6 @@ def test_a_plain_recovery_finds_the_backups_wherever_the_cluster_has_written_the
 
 
 @pytest.mark.parametrize("has_record", [True, False], ids=["a record of the backups", "only a pruned log"])
-@pytest.mark.slow
 def test_no_recovery_loses_all_users_while_a_backup_may_exist(site, pruned, has_record):
     disk, before = pruned
     site.suffer(gateway="lost"), disk.rename(unmounted := disk.with_name("unmounted"))
@@ -193,7 +189,6 @@ def test_no_recovery_loses_all_users_while_a_backup_may_exist(site, pruned, has_
 
 
 @pytest.mark.parametrize("lost", [["gateway"], ["gateway", "HDFC"], NODES], ids=str)
-@pytest.mark.slow
 def test_an_unstarted_recovery_is_replaced_when_a_better_backup_turns_up(site, tmp_path, monkeypatch, lost):
     monkeypatch.setattr("nodes.storage.commit_log.SEGMENT_BYTES", 1)
     monkeypatch.setattr("nodes.telemetry.archives.Archiver._compress", lambda *_: None)
@@ -209,7 +204,6 @@ def test_an_unstarted_recovery_is_replaced_when_a_better_backup_turns_up(site, t
     assert site.recover(backup=better).losses == []
 
 
-@pytest.mark.slow
 def test_a_pruned_log_that_arrives_on_a_new_machine_after_the_recovery_is_never_ignored(site, pruned, tmp_path):
     (disk, before), new = pruned, Site(tmp_path / "new")
     new.root.mkdir()
@@ -224,7 +218,6 @@ def test_a_pruned_log_that_arrives_on_a_new_machine_after_the_recovery_is_never_
     assert new.contents() == before
 
 
-@pytest.mark.slow
 def test_a_recovery_from_a_backup_alone_warns_first_and_a_repetition_reports_the_same(site, tmp_path):
     def run(site, *options):
         done = CliRunner().invoke(recover, [f"--file={site.folder.config}", *options])
@@ -261,7 +254,6 @@ def test_a_payment_that_was_in_flight_during_the_backup_is_posted_once(site):
     assert site.contents()["HDFC"]["bob"] == before["HDFC"]["bob"] + 7
 
 
-@pytest.mark.slow
 def test_a_bank_that_joined_after_the_backup_starts_from_an_empty_ledger(site):
     config = site.folder.config
     config.write_text(config.read_text().replace("\nbanks:\n", "\nbanks:\n  AXIS:\n    address: localhost:7999\n"))
@@ -285,7 +277,6 @@ def move_to_new_machine(site, tmp_path):
     return Site(tmp_path / "new"), {"backup": site.root / "backups", "keys": site.root / "keys"}
 
 
-@pytest.mark.slow
 def test_the_backups_users_file_does_not_bring_back_a_removed_user_on_a_new_machine(site, tmp_path):
     with site.running() as nodes:
         store, change = nodes.gateway.store, RegistryChange(0, "eve", "cluster apply", 9)
@@ -301,7 +292,6 @@ def test_the_backups_users_file_does_not_bring_back_a_removed_user_on_a_new_mach
     assert new.contents() == site.before
 
 
-@pytest.mark.slow
 def test_the_backups_configuration_must_list_the_banks_that_joined_later(site, tmp_path):
     with site.running() as nodes:
         run_without_loop(seed_registry(nodes.gateway.store, [], map(Bank, ["AXIS", *BANKS]), nodes.gateway.chain))
@@ -415,7 +405,6 @@ def test_only_a_newer_file_drops_the_second_approver_and_none_revives_a_user(sit
 
 
 @pytest.mark.parametrize("source", ["backup", "log", "own copy", "ledgers"])
-@pytest.mark.slow
 def test_the_recovered_spending_counts_until_midnight_in_the_clusters_time_zone(site, source):
     site.folder.config.write_text(site.folder.config.read_text() + "time_zone: Asia/Kolkata\n")
     site.lose("backups", *["commit-log"] if source == "ledgers" else [])
@@ -428,7 +417,6 @@ def test_the_recovered_spending_counts_until_midnight_in_the_clusters_time_zone(
     assert (totals.spent, totals.day_ends_at_us) == ({"alice": 32}, 18.5 * 3600 * 1e6)
 
 
-@pytest.mark.slow
 def test_the_finished_payments_of_the_outbox_return_but_not_in_a_dry_run(site):
     outbox, order = Outbox(site.folder.outbox), PaymentOrder(new_payment_id(), "alice@HDFC", "bob@SBI", 1, "INR")
     outbox.save("alice", order)
@@ -441,7 +429,6 @@ def test_the_finished_payments_of_the_outbox_return_but_not_in_a_dry_run(site):
     ]
 
 
-@pytest.mark.slow
 def test_an_old_cluster_yaml_does_not_bring_back_a_login_provider(site):
     config = site.folder.config
     config.write_text(config.read_text() + "staff_oidc: {issuer: 'https://old.example', client_id: pay}\n")
@@ -450,7 +437,6 @@ def test_an_old_cluster_yaml_does_not_bring_back_a_login_provider(site):
     site.assert_refused("https://old.example")
 
 
-@pytest.mark.slow
 def test_a_damaged_database_of_the_api_and_a_damaged_outbox_are_replaced(site):
     Outbox(site.folder.outbox).save("alice", PaymentOrder(new_payment_id(), "alice@HDFC", "bob@SBI", 1, "INR"))
     site.back_up("second")
@@ -459,7 +445,6 @@ def test_a_damaged_database_of_the_api_and_a_damaged_outbox_are_replaced(site):
     assert Outbox(site.folder.outbox).all_items() == []
 
 
-@pytest.mark.slow
 def test_keys_from_before_a_new_ca_authenticate_everything_but_do_not_bring_back_the_old_ca(site, tmp_path):
     [replaced] = load_trusted(site.folder)
     assert CliRunner().invoke(cluster, ["certs", "rotate", "--ca", f"--file={site.folder.config}"]).exit_code == 0

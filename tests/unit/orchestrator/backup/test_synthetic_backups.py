@@ -50,6 +50,8 @@ from tests.support.every_kind import assert_behaves_like, close, new_id, payment
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
 from tests.support.recovery import rebuild_bank
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def backups(folder):
@@ -59,7 +61,6 @@ def backups(folder):
     return monday, save_as(folder, "tuesday", since="monday")
 
 
-@pytest.mark.slow
 def test_a_series_of_backups_ends_with_the_rows_of_a_backup_from_scratch(folder):
     def set_passwords(**hashes):
         passwords = {user: StoredPassword(text) for user, text in hashes.items()}
@@ -148,7 +149,6 @@ def test_a_damaged_previous_backup_is_reported_and_not_inherited(folder, damage,
     assert restore_and_audit(folder, folder.root / "backups/tuesday") == 1
 
 
-@pytest.mark.slow
 def test_a_backup_after_a_restore_reads_everything_and_says_why(folder, backups):
     restore_backup(folder, backups[0])
     pay(folder)

@@ -38,6 +38,8 @@ from tests.support.databases import alter
 from tests.support.every_kind import assert_behaves_like, write_history
 from tests.support.in_process_cluster import InProcessCluster
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_restore_replaces_only_the_databases_and_keeps_the_old_ones(folder):
     backup, report = save(folder)
@@ -50,7 +52,6 @@ def test_a_restore_replaces_only_the_databases_and_keeps_the_old_ones(folder):
     assert Path(restored.databases["gateway"].previous).read_bytes() == newest
 
 
-@pytest.mark.slow
 def test_a_restored_history_of_every_kind_behaves_like_the_original(folder):
     for path in folder.state.glob("*.db"):
         path.unlink()
@@ -63,7 +64,6 @@ def test_a_restored_history_of_every_kind_behaves_like_the_original(folder):
     assert_behaves_like(history, folder.state)
 
 
-@pytest.mark.slow
 def test_a_restore_keeps_requests_and_mandates_and_repeats_a_later_revocation(folder):
     for path in folder.state.glob("*.db"):
         path.unlink()

@@ -18,6 +18,8 @@ from tests.compatibility import RECORDINGS
 from tests.compatibility.recording import restore
 from tests.support.running_cluster import RunningCluster
 
+pytestmark = pytest.mark.slow
+
 OLD_VERSIONS = {"gateway": 16, "SBI": 6, "api": 3}
 
 

@@ -25,6 +25,8 @@ from tests.support.gateway.administered import Administered
 from tests.support.gateway.engine import OPERATOR
 from tests.support.gateway.funding import OPENING_MINOR, start_with_banks
 
+pytestmark = pytest.mark.slow
+
 CONFIG = "currency: INR\ngateway: {address: localhost:1000}\n"
 CONFIG += "banks: {HDFC: {address: localhost:1001}, ICICI: {address: localhost:1002}}\n"
 

@@ -23,6 +23,8 @@ from orchestrator.cli.users import user
 from tests.support.gateway.administered import Administered
 from tests.support.registry import cached_hash
 
+pytestmark = pytest.mark.slow
+
 CONFIG = "gateway: {address: localhost:1000}\n"
 CONFIG += "banks: {HDFC: {address: localhost:1001}, ICICI: {address: localhost:1002}}\n"
 MEMBERS = "name,bank,opening_balance\nfrank,HDFC,5\ngrace,ICICI,\n"
@@ -248,7 +250,6 @@ async def test_a_member_with_other_details_is_reported_and_nothing_changes(opera
     assert await operator.gateway.users() == before
 
 
-@pytest.mark.slow
 async def test_a_column_can_be_added_to_a_file_that_was_imported_before(operator):
     await operator.run("name,bank\nfrank,HDFC\n")
     for kept in (["frank"], ["frank", "grace"]):
@@ -256,7 +257,6 @@ async def test_a_column_can_be_added_to_a_file_that_was_imported_before(operator
         assert json.loads(result.stdout)["kept"] == kept
 
 
-@pytest.mark.slow
 async def test_a_renamed_column_does_not_give_a_link_to_another_address(operator):
     await operator.run(NAMED)
     before = operator.links.read_bytes()
@@ -324,7 +324,6 @@ async def test_an_interrupted_import_can_be_completed_with_another_reason(operat
     assert all("/activate#" in row["link"] for row in operator.rows().values())
 
 
-@pytest.mark.slow
 async def test_each_member_gets_their_own_name_and_bank_and_is_listed_on_some_page(operator, monkeypatch):
     monkeypatch.setattr("nodes.gateway.services.admin.USERS_PAGE", 1)
     await operator.run("name,bank,display_name\nm1,HDFC,Ann Li\nm2,ICICI,Bo Wu\nm3,HDFC,\nzoe,HDFC,\n")
@@ -336,7 +335,6 @@ async def test_each_member_gets_their_own_name_and_bank_and_is_listed_on_some_pa
     ]
 
 
-@pytest.mark.slow
 async def test_an_invited_user_has_the_given_settings_and_a_link_to_the_console_for_their_role(operator):
     consoles = "console: {replicas: [{address: localhost:1003, audience: customers}, localhost:1004]}"
     (operator.folder / "cluster.yaml").write_text(CONFIG + consoles)
@@ -346,7 +344,6 @@ async def test_an_invited_user_has_the_given_settings_and_a_link_to_the_console_
     assert (frank.merchant.name, frank.display_name) == ("Books", "Frank")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "fields"),
     [

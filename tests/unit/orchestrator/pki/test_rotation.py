@@ -23,6 +23,8 @@ from orchestrator.pki.rotation import (
     select_leaves,
 )
 
+pytestmark = pytest.mark.slow
+
 
 class FakeRollout:
     """Completes ``steps`` waits at once and fails the next. ``seen`` records what was awaited."""
@@ -115,7 +117,6 @@ def test_both_authorities_are_trusted_until_every_leaf_is_replaced(folder):
 
 
 @pytest.mark.parametrize("steps", [0, 1, 2, 6])
-@pytest.mark.slow
 def test_an_authority_rotation_resumes_after_a_failed_step(folder, steps):
     with pytest.raises(CommandError, match="a node does not answer"):
         rotate_ca(folder, FakeRollout(folder, steps))
@@ -131,7 +132,6 @@ def test_an_authority_rotation_resumes_after_a_failed_step(folder, steps):
     "resume", [rotate_ca, lambda folder, _: list(ensure_certificates(load_config(folder.config)))]
 )
 @pytest.mark.parametrize("number", [*range(1, 8), 18, 19])  # the writes in between repeat those of the first leaf
-@pytest.mark.slow
 def test_an_authority_rotation_resumes_after_a_crash_at_any_write(folder, crash_at, number, resume):
     with crash_at(number):
         rotate_ca(folder, FakeRollout(folder))
@@ -165,7 +165,6 @@ def test_the_old_authority_stays_until_a_bank_elsewhere_no_longer_needs_it(with_
 
 
 @pytest.mark.parametrize("steps", range(1, 8))
-@pytest.mark.slow
 def test_the_old_authority_is_dropped_only_once_a_bank_elsewhere_confirms(with_sbi_elsewhere, steps):
     """Neither the next start nor the same command drops it, and the bank's new certificate is not reissued."""
     folder = with_sbi_elsewhere

@@ -16,7 +16,7 @@ from tests.support.fake_cluster import POLICY, TIMEOUT_S
 from tests.support.processes import is_alive
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 IMPATIENT = replace(POLICY, hung_after_s=0.5)
 
@@ -175,7 +175,6 @@ def test_a_deleted_lock_and_socket_are_recreated(make_cluster):
     assert not is_held(lock)
 
 
-@pytest.mark.slow
 def test_the_cluster_stops_when_its_owner_exits(make_cluster):
     cluster, (read_fd, write_fd) = make_cluster(), os.pipe()
     with os.fdopen(read_fd), os.fdopen(write_fd, "w"):

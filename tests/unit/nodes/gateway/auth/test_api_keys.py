@@ -43,6 +43,7 @@ async def test_a_revoked_key_does_not_work_from_a_cache(keys):
 
 
 @pytest.mark.parametrize("is_key", [True, False], ids=["API key", "session"])
+@pytest.mark.slow
 async def test_the_gateway_keeps_no_credential_after_a_payment(keys, tmp_path, is_key):
     async def use() -> str:
         token = (await keys.create()).secret if is_key else await keys.gateway.log_in("alice")

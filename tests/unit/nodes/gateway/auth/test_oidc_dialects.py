@@ -16,6 +16,8 @@ from nodes.rpc.errors import FailedPrecondition, PermissionDenied, Unauthenticat
 from tests.support.fake_provider import CLIENT_ID, fake_provider, public_jwk, rsa_key
 from tests.support.gateway.enrolling import CONSOLE
 
+pytestmark = pytest.mark.slow
+
 DISCOVERY = "/.well-known/openid-configuration"
 SECRET = "z/t+Z 9:%41&=~" + "x" * 300
 EMAIL = "carol@example.org"

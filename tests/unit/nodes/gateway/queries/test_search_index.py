@@ -31,7 +31,9 @@ from tests.support.databases import alter
 from tests.support.decision_logs import SHOP, START_US, random_log
 from tests.support.stored_records import commit_gateway
 
-STORES = ["sqlite", pytest.param("postgres", marks=pytest.mark.slow)]
+pytestmark = pytest.mark.slow
+
+STORES = ["sqlite", "postgres"]
 SECOND_US = 1_000_000
 
 
@@ -230,7 +232,7 @@ async def check_search(gateway, random):
         assert found == [format_transaction_id(*row.decision.transaction.key) for row in expected], where
 
 
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seed", [0, 1])
 async def test_each_filter_and_each_pair_finds_what_a_plain_filter_finds(gateway, monkeypatch, seed):
     monkeypatch.setattr(tree, "FANOUT", 4)  # 800 decisions then have three levels.
     monkeypatch.setattr(reader, "_SCAN_ROWS", 8)
@@ -575,7 +577,6 @@ def _has_terms(transaction):
     return transaction.mandate_terms is not None
 
 
-@pytest.mark.slow
 async def test_the_work_of_a_single_filter_does_not_grow_with_the_history(gateway, monkeypatch):
     monkeypatch.setattr(tree, "FANOUT", 8)
     log, work = random_log(4, 16_050), []

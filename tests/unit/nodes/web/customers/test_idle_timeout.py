@@ -74,6 +74,7 @@ async def is_valid(browser, path):
     return {200: True, 401: False}[(await browser.get(path)).status_code]
 
 
+@pytest.mark.slow
 async def test_the_console_keeps_no_token_between_requests(start_replica):
     async def visit() -> str:
         async with start_replica() as browser:
