@@ -15,7 +15,7 @@ from nodes.core.models import Kind, Reason
 from tests.support.running_nodes import DEADLINE_S, UserClient
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 MERCHANT = {"name": "Bob's Teas", "origins": ["https://shop.example", "http://localhost:8000"]}
 MANDATE = {"per_charge_minor": 60, "per_period_minor": 100, "period": checkout_pb2.PERIOD_MONTH}
@@ -360,7 +360,6 @@ def test_a_former_merchant_gets_no_more_money_but_retries_are_still_answered(nod
         nodes.change_user("bob", merchant=MERCHANT)
 
 
-@pytest.mark.slow
 def test_an_audit_reads_more_large_records_than_fit_into_one_message(nodes, parties):
     bob, metadata = parties[0], {"a": '"' * 2047}
     terms = {"payer_account": "bob@HDFC", "payee_account": "alice@HDFC", "amount_minor": 1, "currency": "INR"}

@@ -20,6 +20,8 @@ from tests.support.gateway.fixtures import open_store as open_store
 from tests.support.gateway.fixtures import store as store
 from tests.support.registry import cached_hash, users_request
 
+pytestmark = pytest.mark.slow
+
 NAMES = [f"user{number:02}" for number in range(12)]
 
 
@@ -117,7 +119,6 @@ async def test_a_file_that_does_not_mention_the_second_approver_does_not_turn_it
     assert await apply_with("second_approver: false") == ({"second approver": "no longer required"}, False)
 
 
-@pytest.mark.slow
 async def test_every_declared_setting_reaches_the_gateway(apply, administered, tmp_path):
     oidc = (
         "{issuer: 'https://id.example', client_id: pay, scopes: [email], subject_claim: oid, fresh_login: never}"
@@ -140,7 +141,6 @@ async def test_every_declared_setting_reaches_the_gateway(apply, administered, t
     assert registry.providers["staff"].issuer == "https://staff.example"
 
 
-@pytest.mark.slow
 async def test_a_user_who_is_disabled_in_the_file_a_second_time_is_disabled_again(apply, administered):
     for day in (1, 2):
         await apply(NAMES[:1], fields={"disabled": True, "disabled_at": f"2026-01-0{day}T00:00:00+00:00"})

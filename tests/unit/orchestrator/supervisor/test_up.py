@@ -27,7 +27,7 @@ from tests.support.described import node
 from tests.support.fake_cluster import TIMEOUT_S
 from tests.support.timing import wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.fixture

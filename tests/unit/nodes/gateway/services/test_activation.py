@@ -16,6 +16,8 @@ from tests.support.gateway.calling import ORIGIN, Passkeys, refusal
 from tests.support.gateway.engine import OPERATOR
 from tests.support.gateway.enrolling import CONSOLE
 
+pytestmark = pytest.mark.slow
+
 PASSWORD = "seven green kettles"
 WHY = {"actor": "olga", "reason": "why"}
 
@@ -204,7 +206,6 @@ def test_a_promotion_removes_the_subject_that_an_operator_may_have_chosen():
     assert not rules.set_role(auditor, Role.OPERATOR).identity
 
 
-@pytest.mark.slow
 async def test_a_disabled_user_gets_a_link_only_together_with_being_enabled(links):
     await links.gateway.change("alice", is_disabled=True)
     assert await refusal(links.invite()) == "FAILED_PRECONDITION"

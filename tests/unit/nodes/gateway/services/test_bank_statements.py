@@ -28,6 +28,8 @@ from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.engine import OPERATOR, settle
 from tests.support.gateway.funding import start_with_banks
 
+pytestmark = pytest.mark.slow
+
 ALICE, BOB, STRANGER = transfer(), transfer("bob", 30), transfer("nobody", 7)
 REVERSAL = transfer(day=6, is_credit=False, is_reversal=True)
 

@@ -22,6 +22,8 @@ from tests.support.gateway.desk import AS_DAVE, DEPOSIT, KNOWN_HASH, METHODS, pa
 from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.engine import OPERATOR, settle
 
+pytestmark = pytest.mark.slow
+
 UNFREEZE = DEPOSIT | {"kind": Kind.UNFREEZE, "amount_minor": 0}
 FREEZE = UNFREEZE | {"kind": Kind.FREEZE, "payment_id": str(uuid4())}
 SECURE = {"name": "bob", "reason": "theft", "idempotency_key": "form"}
