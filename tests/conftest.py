@@ -1,4 +1,4 @@
-"""Setup and fixtures for all tests. docs/contributing/development.md says where a new test goes."""
+"""Setup and fixtures for all tests. CONTRIBUTING.md says where a new test goes."""
 
 import gc
 import os

@@ -30,7 +30,7 @@ include_patterns = [
     "*.md",
     "docs/**.md",
     "integrations/**README.md",
-    *(f"{directory}/README.md" for directory in ("certs", "client", "logs", "tests/benchmarks")),
+    *(f"{directory}/README.md" for directory in ("certs", "client", "logs")),
 ]
 exclude_patterns = [".*", "**/.*", "**/node_modules"]
 
@@ -70,8 +70,9 @@ def _toctree(entries: list[str], caption: str = "") -> str:
 
 
 def _linked_pages(index: Path, text: str) -> list[str]:
-    """Return the pages to which the list items of ``text`` link first, as paths from the root."""
-    links = re.findall(r"^- \[[^]]*\]\(([^)#]+\.md)\)", text, re.MULTILINE)
+    """Return the pages to which the list items of ``text`` link, as paths from the root."""
+    items = "\n".join(re.findall(r"^- .*", text, re.MULTILINE))
+    links = re.findall(r"\]\(([^)#]+\.md)\)", items)
     return [f"/{(index.parent / link).resolve().relative_to(ROOT)}" for link in links]
 
 
@@ -80,13 +81,12 @@ def _add_navigation(_app: Sphinx, name: str, source: list[str]) -> None:
     if name == root_doc:
         index = ROOT / "docs/README.md"
         source[0] += _toctree(["Overview <self>", "All guides </docs/README>"])
-        for part in re.split(r"^## ", index.read_text(encoding="utf-8"), flags=re.MULTILINE)[1:]:
-            for section in re.split(r"^### ", part, flags=re.MULTILINE):
-                headings = dict.fromkeys(text.partition("\n")[0] for text in (part, section))
-                if pages := _linked_pages(index, section):
-                    source[0] += _toctree(pages, caption=": ".join(headings))
+        for section in re.split(r"^## ", index.read_text(encoding="utf-8"), flags=re.MULTILINE)[1:]:
+            source[0] += _toctree(_linked_pages(index, section), caption=section.partition("\n")[0])
     elif name == "docs/decisions/README":
         source[0] += _toctree(_linked_pages(ROOT / f"{name}.md", source[0]))
+    elif name.endswith("/README"):  # A folder's README needs no entry in the sidebar.
+        source[0] = f"---\norphan: true\n---\n{source[0]}"
 
 
 def _add_files(app: Sphinx, error: Exception | None) -> None:

@@ -23,8 +23,7 @@ The audit does not trust any record. Each finding is labelled with the check tha
     registry      The registry lists every customer's account. This check does not stop a backup or a recovery.
 
 The audit calculates amounts with its own arithmetic, and does not import any of the rules that it checks.
-Otherwise, a bug in a rule would make the audit accept the incorrect records that the same bug had written
-(docs/decisions/0025).
+Otherwise, a bug in a rule would make the audit accept the incorrect records that the same bug had written.
 
 A full audit reads every record. An incremental audit continues from the `checkpoint` of an audit that passed, and
 reads only the newer records and the older records that they refer to. It therefore cannot detect that an older

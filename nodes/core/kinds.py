@@ -1,7 +1,7 @@
 """The kinds of transaction, a table of their traits, and the sets of kinds that are derived from that table.
 
 A rule that applies to several kinds uses one of these sets instead of listing the kinds. To add a kind, follow
-"Common changes" in docs/contributing/development.md.
+"Common changes" in CONTRIBUTING.md.
 """
 
 from collections.abc import Callable, Iterable

@@ -7,7 +7,7 @@ requested it is its *initiator*. An *attempt* is one round of two-phase commit f
 A field that is declared with ``field(name=...)`` is stored under that name in the hash chains, the databases and
 the files.
 
-To add a field to a payment, follow docs/contributing/adding-a-field.md.
+To add a field to a payment, follow CONTRIBUTING.md.
 """
 
 from enum import IntEnum

@@ -93,7 +93,7 @@ class Participant:
     the net flow of each account. The subclass in `nodes.core.own_ledger` consults that ledger before it votes.
 
     The bank declines every inflow, of any kind, that would take `Ledger.owed_minor` above ``ceiling_minor``. It
-    accepts other transactions even if it is already above that ceiling (docs/decisions/0068-bank-ceiling.md).
+    accepts other transactions even if it is already above that ceiling.
     """
 
     def __init__(

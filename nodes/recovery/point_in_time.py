@@ -129,7 +129,7 @@ async def choose_backup(latest: GatewayStore, backups: Sequence[Backup], to_us: 
     raise NoEarlierBackup(
         "nothing was changed, because going back needs a backup of this history from before that time, and"
         f" none was found: pass the directory of such a backup with --backup, or {choice}. To get one from an"
-        " off-site repository, see docs/how-to/off-site-backups.md#go-back-beyond-the-local-backups"
+        " off-site repository, see docs/how-to/recovery.md#go-back-beyond-the-local-backups"
     )
 
 

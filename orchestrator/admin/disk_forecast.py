@@ -1,6 +1,6 @@
 """Estimates when each disk will be full, from the growth of the recent backups.
 
-Everything that grows is counted as a multiple of one backup. The factors come from docs/reference/growth.md.
+Everything that grows is counted as a multiple of one backup. The factors come from docs/how-to/sizing.md.
 """
 
 import math

@@ -213,7 +213,7 @@ def _check_backups(config: ClusterConfig) -> Iterator[CheckResult]:
     if config.offsite and not has_restic():
         yield CheckResult("off site", "warn", "restic is not installed", "install it: `apt install restic`")
     elif needs_backups and not config.offsite:
-        advice = "set `backups.offsite` in cluster.yaml, as docs/how-to/off-site-backups.md describes"
+        advice = "set `backups.offsite` in cluster.yaml, as docs/how-to/backup.md describes"
         yield CheckResult("off site", "warn", "no backup or commit log is shipped to another site", advice)
 
 

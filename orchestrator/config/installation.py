@@ -14,7 +14,7 @@ from orchestrator.config.schema import AlertsConfig, ApiConfig, BackupsConfig, C
 _FIRST_BANK_PORT = 60051
 _STAFF_ADDRESS = "localhost:5081"
 _ALERT_URLS = str(AlertsConfig.model_fields["urls_file"].default)
-_OFFSITE_HINT = "  # offsite: sftp:vault.example.com:payments  # See docs/how-to/off-site-backups.md.\n"
+_OFFSITE_HINT = "  # offsite: sftp:vault.example.com:payments  # See docs/how-to/backup.md.\n"
 _HEADER = """\
 # `cluster up` reads this file. docs/reference/cluster-yaml.md describes every key.
 # The console's first replica is for customers. The second is for staff: publish it only at `staff_public_url`.

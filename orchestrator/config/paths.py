@@ -35,7 +35,7 @@ _FIRST_BANK = re.compile(r"^banks:\n.*\n", re.MULTILINE)
 _EXAMPLE_LEDGER = """\
     # This bank keeps its money in an example ledger, which is a plain table in a separate PostgreSQL server.
     # `cluster up` starts that server, and funds the accounts from users.json. To connect a real ledger instead,
-    # see docs/how-to/own-ledger-operations.md.
+    # see docs/how-to/own-ledger.md.
     ledger: example
 """
 _WEB_SECTION = re.compile(r"(?<=\n\n)(#.*\n)*(api|console):\n( .*\n)+\n")

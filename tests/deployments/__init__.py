@@ -1,1 +1,1 @@
-"""The deployment guides, followed on real systemd, Docker and Kubernetes. See docs/contributing/deployments.md."""
+"""The deployment guides, followed on real systemd, Docker and Kubernetes. See docs/explanation/testing.md."""

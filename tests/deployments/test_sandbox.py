@@ -9,7 +9,7 @@ from orchestrator.lab.sandbox.proxy import KNOWN_API_KEY
 from tests.deployments.guide import Guide
 from tests.deployments.rig import NEW
 
-GUIDE = Guide("docs/how-to/sandbox-container.md")
+GUIDE = Guide("docs/how-to/testing.md")
 [COMPOSE] = GUIDE.blocks("Start it with Compose", "yaml")
 CURL = f"curl -sS --fail-with-body -H 'Authorization: Bearer {KNOWN_API_KEY}'"
 API = "http://localhost:8480/v1"
@@ -79,4 +79,12 @@ def test_the_service_of_the_workflow_becomes_healthy(host):
     host.run("docker run --detach --name service -p {ports[0]} {options} interbank {command}".format(**service))
     host.until("docker inspect --format '{{.State.Health.Status}}' service | grep -x healthy")
     host.run(f"{CURL} {API}/balances; docker rm --force service")
+    # tests/e2e/test_docs.py covers the sections that need no container.
+    for heading in (
+        "Start a sandbox",
+        "A subscription's second month",
+        "Catch a shop that pays twice",
+        "Test with pytest",
+    ):
+        GUIDE.blocks(heading)
     assert not GUIDE.unused()

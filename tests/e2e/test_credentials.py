@@ -1,4 +1,4 @@
-"""What a bank's and the console's credentials give access to, as docs/reference/credentials.md describes it."""
+"""What a bank's and the console's credentials give access to, as SECURITY.md describes it."""
 
 import re
 import ssl

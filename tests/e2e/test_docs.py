@@ -107,19 +107,30 @@ def test_commands_that_cannot_run_here_exist_with_their_options(page):
         assert {word for word in words if word.startswith("-")} <= options, line
 
 
+def assert_exists(target, anchor):
+    assert target.exists(), target
+    if anchor:
+        headings = re.findall(r"^#+ (.*)", target.read_text(), re.MULTILINE)
+        assert anchor in [re.sub(r"[^\w -]", "", name).lower().replace(" ", "-") for name in headings]
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_every_link_and_source_path_exists(page):
     text = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
     for path, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", text):
-        target = page.parent / path if path else page
-        assert target.exists(), path
-        if anchor:
-            headings = re.findall(r"^#+ (.*)", target.read_text(), re.MULTILINE)
-            assert anchor in [re.sub(r"[^\w -]", "", name).lower().replace(" ", "-") for name in headings]
+        assert_exists(page.parent / path if path else page, anchor)
     for path in re.findall(
         r"`((?:client/interbank|nodes|orchestrator|tests|proto|docs|requirements)/[\w/.]*)`", text
     ):
         assert (ROOT / path).exists(), path
+
+
+def test_every_page_that_a_message_or_a_comment_names_exists():
+    files = [path for name in ("client", "nodes", "orchestrator", "proto") for path in (ROOT / name).rglob("*")]
+    sources = [path for path in files if path.suffix in (".py", ".j2", ".proto", ".yaml", ".sql")]
+    text = "\n".join(path.read_text() for path in (ROOT / "cluster.yaml", ROOT / "Makefile", *sources))
+    for path, anchor in set(re.findall(r"\b(docs/[\w/-]+\.md)#?([\w-]*)", text)):
+        assert_exists(ROOT / path, anchor)
 
 
 def test_the_index_lists_every_guide():

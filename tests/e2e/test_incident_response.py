@@ -267,6 +267,18 @@ def test_a_stolen_tls_key_is_refused_and_its_replacement_is_accepted(cluster, st
 
 
 @pytest.mark.ci
+def test_envoy_is_exported_with_a_new_key_after_a_theft(tmp_path):
+    with RunningCluster(tmp_path) as cluster:
+        with (cluster.folder / "cluster.yaml").open("a") as config:
+            config.write("envoy: {address: pay.example.org:8443}\n")
+        decline_safeguards(cluster.folder / "cluster.yaml")
+        cluster.run("export", "envoy")
+        key = cluster.folder / "envoy/proxy.key"
+        stolen = key.read_bytes()
+        follow(cluster, "Envoy's key")
+        assert key.read_bytes() != stolen
+
+
 def test_a_token_that_the_stolen_key_signed_is_refused(cluster):
     session = browse(cluster, payment_pb2, "PaymentService/Login", user="bob", password="bob123").token
     assert browse(cluster, payment_pb2, "PaymentService/ListSessions", session)

@@ -1,4 +1,4 @@
-"""The example shop, as `cluster shop` runs it. docs/how-to/shop.md has a test that runs a copy of its file."""
+"""The example shop, as `cluster shop` runs it. docs/how-to/checkout.md has a test that runs a copy of its file."""
 
 import json
 import re

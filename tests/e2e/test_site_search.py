@@ -26,7 +26,7 @@ def search_page():
 
 @pytest.mark.parametrize(
     ("query", "guide"),
-    [("forgot password", "invite-users"), ("webhook retry", "webhooks"), ("change currency", "configuration")],
+    [("forgot password", "accounts"), ("webhook retry", "webhooks"), ("change currency", "configuration")],
 )
 def test_the_right_guide_is_among_the_first_three_results(browser, search_page, query, guide):  # noqa: F811
     with browser.new_page() as page:

@@ -1,4 +1,4 @@
-"""An import survives SIGKILL on a whole cluster. docs/how-to/invite-users.md shows the ordinary cases."""
+"""An import survives SIGKILL on a whole cluster. docs/how-to/accounts.md shows the ordinary cases."""
 
 import csv
 

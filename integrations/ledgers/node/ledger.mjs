@@ -1,4 +1,4 @@
-// A ledger that follows the connector rules in docs/reference/connector.md. The comments refer to the rules by number.
+// A ledger that follows the connector rules in docs/how-to/own-ledger.md. The comments refer to the rules by number.
 //
 // The ledger needs no lock, because all of its code is synchronous. No other call can run between checking the funds
 // and debiting them (rule 4), or between looking up a transfer ID and recording its result (rule 2). Changes are made

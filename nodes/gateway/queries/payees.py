@@ -1,6 +1,6 @@
 """Tells a payer who owns an account, without letting anyone collect the members' names quickly.
 
-See docs/reference/payee-lookup.md.
+See docs/how-to/http.md.
 """
 
 from collections.abc import Callable

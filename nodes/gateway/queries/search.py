@@ -6,7 +6,7 @@ cannot skip many decisions. Such a search therefore returns a cursor after `_STE
 not full.
 
 A receipt's reference is the exception: it is computed for each decision that meets the other conditions, for about
-`SCAN_S` seconds. docs/decisions/0028-search-index.md explains why it is not a term.
+`SCAN_S` seconds. Indexing it would add two hashes and an entry at every level to each payment.
 """
 
 import time

@@ -10,6 +10,4 @@ terms    defines the terms of a decision, and the queries that select decisions 
 tree     defines the layout of the nodes in the table ``search_index``
 writer   extends the index with each commit, builds it for an older database, and checks it for an audit
 reader   answers a query in steps of bounded cost
-
-docs/decisions/0028-search-index.md explains the reasons for this design.
 """

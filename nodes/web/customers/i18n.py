@@ -1,7 +1,7 @@
 """Chooses the language of each request, and translates the text of customers' pages into it.
 
 The source text is English. Each other language is one gettext catalogue in ``locales``, which is compiled in
-memory when this module is imported. See docs/how-to/languages.md.
+memory when this module is imported. See docs/how-to/console.md.
 """
 
 import re

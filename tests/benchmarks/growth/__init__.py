@@ -1,1 +1,1 @@
-"""``make bench-growth``: what years of history cost. tests/benchmarks/README.md describes the figures."""
+"""``make bench-growth``: what years of history cost. docs/reference/benchmarks.md describes the figures."""

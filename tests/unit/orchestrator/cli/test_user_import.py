@@ -1,4 +1,4 @@
-"""`cluster user import` and `invite`, against a real admin service. docs/how-to/invite-users.md adds the banks."""
+"""`cluster user import` and `invite`, against a real admin service. docs/how-to/accounts.md adds the banks."""
 
 import asyncio
 import csv

@@ -236,9 +236,10 @@ def test_the_settings_that_init_writes_are_valid_and_each_mistake_in_them_has_it
         conform.main(["--init", str(folder)], standalone_mode=False)
 
 
-def test_the_reference_describes_every_case():
-    reference = (Path(__file__).parents[5] / "docs/reference/conformance-kit.md").read_text()
-    assert [case.name for case in CASES if f"- **`{case.name}`**: " not in reference] == []
+def test_the_guide_lists_every_case():
+    guide = (Path(__file__).parents[5] / "docs/how-to/own-ledger.md").read_text()
+    section = guide.partition("### Test cases")[2].partition("\n#")[0]
+    assert [case.name for case in CASES if f"`{case.name}`" not in section] == []
 
 
 def test_the_guide_shows_the_examples_real_schema():
