@@ -1,1 +1,1 @@
-"""Benchmarks that `make` runs: against PostgreSQL, on an empty gateway, and for fairness. See README.md here."""
+"""Benchmarks that `make` runs: against PostgreSQL, on an empty gateway, and for fairness. See the Makefile."""
