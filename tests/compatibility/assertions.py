@@ -1,5 +1,13 @@
 """Comparisons of a restored cluster with what its release recorded."""
 
+from interbank.v1 import feed_pb2, feed_pb2_grpc
+from tests.compatibility.recording import deposit_statement, log_in, undo_sale
+
+
+def has_closed_loop(recording):
+    """Whether the release stored contacts, cashiers, tills' sales, bank transfers and proposals."""
+    return recording.name not in ("2.0", "3.0")
+
 
 def only_fields_of(recorded, value):
     """Return ``value`` without the fields that were added since ``recorded``."""
@@ -14,6 +22,20 @@ def assert_has_display_names(alice, *, is_whole=True):
     assert alice.look_up_payee("bob@HDFC").name == "Bob M."
     if is_whole:
         assert alice.look_up_payee("frank@HDFC").name == "Frank Ö."
+
+
+def assert_closed_loop_continues(cluster, till):
+    users = {user["name"]: user for user in cluster.report("user", "ls")["users"]}
+    assert users["bob"]["contact"] == "bob@campus.example"
+    assert users["desk"]["merchant"]["cashier"]
+    report = deposit_statement(cluster)
+    assert [len(report[name]) for name in ("credited", "credited_earlier", "unmatched")] == [0, 1, 1]
+    assert undo_sale(cluster, till).replayed
+    with log_in(cluster, "shop") as (channel, session):
+        always = feed_pb2.GetDailySalesRequest(start_time={"seconds": 1})
+        report = feed_pb2_grpc.FeedServiceStub(channel).GetDailySales(always, metadata=session)
+    [takings] = [row for row in report.takings if row.till_id]
+    assert (takings.till_name, takings.sales.amount_minor, takings.refunds.amount_minor) == ("Till", "30", "30")
 
 
 def assert_passes_audit(cluster):

@@ -9,8 +9,8 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from uuid import UUID
 
@@ -19,22 +19,30 @@ import psycopg
 import yaml
 
 import interbank
-from interbank.names import Identity, PeerKind
+from interbank.names import Identity, PeerKind, payment_id_from_key
 from interbank.outbox import Outbox, OutboxState
 from interbank.tls import dial_blocking, load_client_tls
 from interbank.v1 import (
+    account_pb2,
+    account_pb2_grpc,
     api_key_pb2,
     api_key_pb2_grpc,
+    checkout_pb2,
+    checkout_pb2_grpc,
     passkey_pb2,
     passkey_pb2_grpc,
     payment_pb2,
     payment_pb2_grpc,
+    proposal_pb2,
+    proposal_pb2_grpc,
 )
+from nodes.core.top_up import reference_of
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.supervisor.postmaster import find_programs
+from tests.support import camt
 from tests.support.authenticator import Authenticator
 from tests.support.cluster_files import set_database
 from tests.support.every_kind import authorization, write_history
@@ -47,6 +55,11 @@ from tests.support.running_cluster import ROOT, RunningCluster
 NODES = "gateway", *BANKS, "api"
 RENT = {"payer_account": "alice@ICICI", "payee_account": "bob@HDFC", "amount_minor": "125", "currency": "INR"}
 PAYMENT_FILE = b"payer,payee,amount,currency,end_to_end_id\nalice@ICICI,bob@HDFC,0.20,INR,INV-18\n"
+STATEMENT = camt.file_of(
+    camt.entry(camt.detail(reference_of("alice@HDFC"))), camt.entry(camt.detail("lunch money"))
+).replace(b"EUR", b"INR")
+"""A bank statement with one transfer for alice, and one that matches nobody."""
+_SALE_ID = UUID("7a815f42-e70c-4aa3-993f-28bffc2dbd0f")
 _YEAR_2200_US = 7_258_118_400_000_000
 _RECOVERY_FILES = "backups/**/*", "commit-log/**/*", "logs/commit-log.head"
 
@@ -65,7 +78,9 @@ def record(target: Path, buf: str, scratch: Path) -> None:
     with RunningCluster(folder.root, is_web=True) as cluster, Postgres(scratch / "postgres") as postgres:
         users = folder.root / "users.json"
         users.write_text(json.dumps(_with_opening_balances(json.loads(users.read_text())), indent=2) + "\n")
-        files |= {"cluster.yaml": (ROOT / "cluster.yaml").read_bytes(), "users.json": users.read_bytes()}
+        folder.config.write_text(_with_closed_loop(folder.config.read_text()))
+        config = _with_closed_loop((ROOT / "cluster.yaml").read_text())
+        files |= {"cluster.yaml": config.encode(), "users.json": users.read_bytes()}
         _create_certificates(folder)
         files["responses.json.gz"] = json.dumps(_make_history(cluster)).encode()
         files["outbox.db.gz"] = folder.outbox.read_bytes()
@@ -99,6 +114,12 @@ def _with_opening_balances(users: dict) -> dict:
     return users
 
 
+def _with_closed_loop(cluster_yaml: str) -> str:
+    """Give HDFC a real account for top-ups, and require a second approver."""
+    account = f"    iban: {camt.IBAN}\n    account_holder: Student Union\n    top_up_text: Pay cash at the desk.\n"
+    return cluster_yaml.replace("  HDFC:\n", f"  HDFC:\n{account}") + "second_approver: true\n"
+
+
 def _make_history(cluster: RunningCluster) -> dict:
     """Fill the databases and the outbox, and stop the cluster. Return bob's responses by path."""
     folder = ClusterFolder(cluster.folder)
@@ -106,6 +127,7 @@ def _make_history(cluster: RunningCluster) -> dict:
     stopped, still_open = InProcessCluster(folder.state), authorization(10, _YEAR_2200_US)
     assert stopped.submit(still_open).decision.is_committed
     stopped.stop()
+    _go_back(cluster)
     cluster.run("up", "--wait", "60s")
     with Customer(cluster, "alice") as alice, Customer(cluster, "bob") as bob, cluster.client("alice") as client:
         assert alice.log_in()
@@ -124,17 +146,32 @@ def _make_history(cluster: RunningCluster) -> dict:
             assert client.pay_many([request])[0].outcome == "committed"
             if key == "known":
                 outbox.settle(item, OutboxState.COMMITTED, "")
-        cluster.run("user", "set", "bob", "--display-name", "Bob Müller")
+        cluster.run("user", "set", "bob", "--display-name", "Bob Müller", "--contact", "bob@campus.example")
+        cluster.run("user", "add", "desk", "--invite", "--account", "HDFC", "--merchant", "Desk", "--cashier")
         cluster.run("backup", "backups/full")
         cluster.run("user", "add", "frank", "--invite", "--account", "HDFC", "--display-name", "Frank Öztürk")
         checkout = _make_checkout(cluster, client) | {"till": _pair_till(cluster)}
+        _sell(cluster, checkout["till"], client)
+        assert undo_sale(cluster, checkout["till"]).outcome == payment_pb2.OUTCOME_COMMITTED
+        assert len(deposit_statement(cluster)["credited"]) == 1
         mistake = client.pay("alice@ICICI", "bob@HDFC", "0.10", "INR")
         cluster.run("payment", "refund", mistake.transaction_id, "--reason", "wrong stall", "--by", "dave")
         _add_passkey(cluster, "charlie")
+        _propose_deposit(cluster)
         paths = "/v1/payments?limit=100", "/v1/balances", "/v1/events?limit=100", ENDPOINTS
         responses = {path: bob.call("GET", path) for path in paths}
     cluster.run("down")
     return responses | {"open_authorization": str(UUID(bytes=still_open.payment_id)), "checkout": checkout}
+
+
+def _go_back(cluster: RunningCluster) -> None:
+    """Discard one payment, so that the gateway records a truncation of its history."""
+    cluster.run("up", "--wait", "60s")
+    cluster.run("backup", "backups/early")
+    cluster.shell("alice", "pay bob@HDFC 0.01 from ICICI")
+    cluster.run("down")
+    cluster.run("restore", "backups/early", "--yes")
+    shutil.rmtree(cluster.folder / "backups/early")
 
 
 def _make_checkout(cluster: RunningCluster, alice: interbank.Client) -> dict:
@@ -162,9 +199,11 @@ def _make_checkout(cluster: RunningCluster, alice: interbank.Client) -> dict:
 
 
 @contextmanager
-def _log_in(cluster: RunningCluster, user: str) -> Iterator[tuple[grpc.Channel, list[tuple[str, str]]]]:
+def log_in(
+    cluster: RunningCluster, user: str, certificate: str = "shell"
+) -> Iterator[tuple[grpc.Channel, list[tuple[str, str]]]]:
     """Yield a channel to the gateway and a session's metadata, for the calls that the library does not offer."""
-    tls = load_client_tls(cluster.folder / "certs", "shell", [None] * 3, None)
+    tls = load_client_tls(cluster.folder / "certs", certificate, [None] * 3, None)
     gateway = Identity(tls.identity.cluster, PeerKind.GATEWAY)
     with dial_blocking(f"localhost:{cluster.gateway_port}", tls, gateway) as channel:
         login = payment_pb2.LoginRequest(user=user, password=f"{user}123")
@@ -174,7 +213,7 @@ def _log_in(cluster: RunningCluster, user: str) -> Iterator[tuple[grpc.Channel, 
 
 def _pair_till(cluster: RunningCluster) -> str:
     """Give the shop a till, and return the till's key."""
-    with _log_in(cluster, "shop") as (channel, session):
+    with log_in(cluster, "shop") as (channel, session):
         stub = api_key_pb2_grpc.ApiKeyServiceStub(channel)
         order = api_key_pb2.CreateApiKeyRequest(name="Till", password="shop123", scopes=["SCOPE_PAIRING"])
         order.expires_in.FromSeconds(600)
@@ -182,9 +221,46 @@ def _pair_till(cluster: RunningCluster) -> str:
         return stub.PairTill(api_key_pb2.PairTillRequest(), metadata=[("authorization", f"Bearer {code}")]).secret
 
 
+def _sell(cluster: RunningCluster, till: str, alice: interbank.Client) -> None:
+    address, certs = f"localhost:{cluster.gateway_port}", cluster.folder / "certs"
+    with interbank.Client(address, certs=certs, name="shell", api_key=till) as phone:
+        sale = phone.create_payment_request("shop@HDFC", "0.30", "INR", idempotency_key=_SALE_ID)
+    assert alice.approve(sale.url, "alice@ICICI").outcome == "committed"
+
+
+def undo_sale(cluster: RunningCluster, till: str) -> checkout_pb2.UndoSaleResponse:
+    with log_in(cluster, "shop") as (channel, _):
+        undo = checkout_pb2.UndoSaleRequest(request_id=str(_SALE_ID))
+        stub = checkout_pb2_grpc.CheckoutServiceStub(channel)
+        return stub.UndoSale(undo, metadata=[("authorization", f"Bearer {till}")])
+
+
+def deposit_statement(cluster: RunningCluster) -> dict:
+    """Import `STATEMENT`, and return the command's report."""
+    (cluster.folder / "statement.xml").write_bytes(STATEMENT)
+    return cluster.report("account", "deposit-statement", "statement.xml", "--yes", expect=3)
+
+
+def _propose_deposit(cluster: RunningCluster) -> None:
+    """Leave a proposal waiting. Its caller receives an error, because the deposit has not taken effect."""
+    order = account_pb2.ChangeAccountRequest(
+        payment_id=payment_id_from_key("proposed"), kind="TRANSACTION_KIND_DEPOSIT", account="bob@HDFC"
+    )
+    order.amount_minor, order.currency, order.memo = 500, "INR", "cash"
+    with log_in(cluster, "dave", "console") as (channel, session), suppress(grpc.RpcError):
+        account_pb2_grpc.AccountServiceStub(channel).ChangeAccount(order, metadata=session)
+    assert len(list_proposals(cluster)) == 1
+
+
+def list_proposals(cluster: RunningCluster) -> Sequence[proposal_pb2.Proposal]:
+    with log_in(cluster, "dave", "console") as (channel, session):
+        stub = proposal_pb2_grpc.ProposalServiceStub(channel)
+        return stub.ListProposals(proposal_pb2.ListProposalsRequest(), metadata=session).proposals
+
+
 def _add_passkey(cluster: RunningCluster, user: str) -> None:
     device = Authenticator(cluster.console_url)
-    with _log_in(cluster, user) as (channel, session):
+    with log_in(cluster, user) as (channel, session):
         stub = passkey_pb2_grpc.PasskeyServiceStub(channel)
         begin = passkey_pb2.BeginPasskeyRegistrationRequest(
             origin=device.origin, name="Key", password=f"{user}123"

@@ -5,7 +5,13 @@ import json
 import pytest
 
 from tests.compatibility import RECORDINGS
-from tests.compatibility.assertions import assert_has_display_names, assert_passes_audit, only_fields_of
+from tests.compatibility.assertions import (
+    assert_closed_loop_continues,
+    assert_has_display_names,
+    assert_passes_audit,
+    has_closed_loop,
+    only_fields_of,
+)
 from tests.compatibility.recording import pay, read, restore, unpack_recovery_files
 from tests.support.http_api import ENDPOINTS, Customer
 from tests.support.running_cluster import RunningCluster
@@ -31,6 +37,8 @@ def assert_has_recorded_history(cluster, recording, *, is_whole=True):
     assert [user["name"] for user in users if user["passkeys"]] == (["charlie"] if is_whole else [])
     with cluster.client("alice") as client:
         assert_has_display_names(client, is_whole=is_whole)
+    if is_whole and has_closed_loop(recording):
+        assert_closed_loop_continues(cluster, responses["checkout"]["till"])
     assert_passes_audit(cluster)
 
 
