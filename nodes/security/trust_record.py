@@ -38,6 +38,12 @@ class TrustRecord(NamedTuple):
         starts = (int(ca.not_valid_before_utc.timestamp()) for ca in self.authorities)
         return min(starts, default=0) + sum(self.revoked.values())
 
+    def has_replaced(self, ca: x509.Certificate) -> bool:
+        """Return whether this record trusts, instead of ``ca``, another CA that is at least as new."""
+        return ca not in self.authorities and any(
+            other.not_valid_before_utc >= ca.not_valid_before_utc for other in self.authorities
+        )
+
 
 class _Document(Struct):
     ca_pem: bytes

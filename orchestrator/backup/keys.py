@@ -9,12 +9,9 @@ Up to three sources of different ages describe the certificates:
 A certificate or a CA that any of them has withdrawn stays withdrawn, so it does not matter which is the newest.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-
-from cryptography import x509
 
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
@@ -22,7 +19,7 @@ from nodes.core.process_names import GATEWAY
 from nodes.recovery.replay import Heads
 from nodes.security.hmac_keys import decode_hmac_key, fingerprint
 from nodes.security.revocation_list import covers, merge
-from nodes.security.trust_record import TRUST_RECORD_NAME, TrustRecord, read_trust_records
+from nodes.security.trust_record import TRUST_RECORD_NAME, TrustRecord
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.pki.authority import install_new_authority, load_trusted
@@ -36,7 +33,7 @@ from orchestrator.pki.certificates import (
 from orchestrator.pki.hmac_keys import read_hmac_key, write_hmac_key
 from orchestrator.pki.issued_keys import copy_record
 from orchestrator.pki.key_file import RELATIVE, Files, read_key_file
-from orchestrator.pki.revocation import known_revocations, write_revocations
+from orchestrator.pki.revocation import known_revocations, read_logged_trust, write_revocations
 from orchestrator.pki.x509 import load_certificate, valid_from
 
 
@@ -109,7 +106,7 @@ def learn_logged_revocations(config: ClusterConfig, keys: Keys) -> None:
     """Add the commit logs' revocations to a surviving certs/, which may be an old copy. Raises OSError."""
     if not keys.commit_log:
         return
-    for record in _read_logged_records([log.folder for log in config.commit_logs()], keys.commit_log):
+    for record in read_logged_trust([log.folder for log in config.commit_logs()], keys.commit_log):
         known = known_revocations(config.folder)
         if not covers(known, record.revoked):
             write_revocations(config.folder, merge([known, record.revoked]))
@@ -120,7 +117,7 @@ def find_lost_revocations(folder: ClusterFolder, keys: Keys, heads: Heads) -> li
     """Return a sentence if the head files show that the certs/ in ``folder`` would revive a certificate."""
     lists = [known_revocations(folder)]
     if keys.commit_log:  # A dry run has not added the logs' revocations to ``folder``.
-        records = _read_logged_records([log.folder for log in heads.locations], keys.commit_log)
+        records = read_logged_trust([log.folder for log in heads.locations], keys.commit_log)
         lists += [record.revoked for record in records]
     if TrustRecord(load_trusted(folder), merge(lists)).version >= heads.trust_version:
         return []
@@ -129,13 +126,6 @@ def find_lost_revocations(folder: ClusterFolder, keys: Keys, heads: Heads) -> li
         f" of date, or the commit log's file `{TRUST_RECORD_NAME}` was deleted or replaced: repeat those"
         " revocations, or run `cluster certs rotate --ca`, before `cluster up`."
     ]
-
-
-def _read_logged_records(logs: Iterable[Path], key: bytes) -> Iterator[TrustRecord]:
-    """Yield the record in each of these commit log directories, unless it cannot be read or verified."""
-    for log in logs:
-        with suppress(CommandError, OSError):  # A recovery must remain possible without the log's disk.
-            yield from read_trust_records([log], key, unauthenticated=False)
 
 
 # Rebuilding certs/ from the three sources
@@ -162,7 +152,7 @@ def update_certificates(
             "backups contain no keys: specify the newest file from `cluster keys save` with --keys. If you"
             " have no such file, pass --unauthenticated to create a new CA"
         )
-    is_ca_replaced = any(_is_ca_replaced(ca, source) for ca in saved.authorities for source in sources)
+    is_ca_replaced = any(source.has_replaced(ca) for ca in saved.authorities for source in sources)
     if is_ca_replaced:
         yield (
             "The CA was replaced after these keys were saved. If you have a newer key file, delete certs/, and"
@@ -182,13 +172,6 @@ def update_certificates(
 
 def _read_trust(folder: ClusterFolder) -> TrustRecord:
     return TrustRecord(load_trusted(folder), known_revocations(folder))
-
-
-def _is_ca_replaced(ca: x509.Certificate, source: TrustRecord) -> bool:
-    """Return whether ``source`` trusts, instead of ``ca``, another CA that is at least as new."""
-    return ca not in source.authorities and any(
-        valid_from(other) >= valid_from(ca) for other in source.authorities
-    )
 
 
 def _adopt_from_backup(leaf: LeafSpec, backup: ClusterFolder, *, trusts_request: bool) -> None:

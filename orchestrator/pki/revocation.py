@@ -7,9 +7,10 @@ An entry is never removed. To readmit a bank or client, ``cluster certs rotate N
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
+from pathlib import Path
 
 from interbank.names import Identity, PeerKind, match_name, parse_identity
 from interbank.tls import CertificateError, RevocationList, certificate_identity, load_revocations
@@ -18,7 +19,7 @@ from nodes.common.files import atomic_write
 from nodes.common.hung_disk import within_timeout
 from nodes.core.process_names import API, CONSOLE, CUSTOMER_CONSOLE, WEB
 from nodes.security.revocation_list import SignedList, covers, encode_revocations, load_lists, merge, sign_list
-from nodes.security.trust_record import TRUST_RECORD_NAME, encode_trust_record
+from nodes.security.trust_record import TRUST_RECORD_NAME, TrustRecord, encode_trust_record, read_trust_records
 from orchestrator.config.paths import PROXY, ClusterFolder
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.pki import authority
@@ -105,6 +106,34 @@ def record_trust(config: ClusterConfig) -> None:
                     within_timeout(
                         log.folder, partial(atomic_write, log.folder / TRUST_RECORD_NAME, content, mode=None)
                     )
+
+
+def read_logged_trust(logs: Iterable[Path], key: bytes) -> Iterator[TrustRecord]:
+    """Yield the record in each of these commit log directories, unless it cannot be read or verified."""
+    for log in logs:
+        with suppress(
+            CommandError, OSError
+        ):  # A start or a recovery must not need the log's disk.
+            yield from read_trust_records([log], key, unauthenticated=False)
+
+
+def require_current_trust(config: ClusterConfig) -> None:
+    """Raise `CommandError` if certs/ would readmit a certificate or a CA that a commit log records as withdrawn.
+
+    A gateway that started on such an old copy of certs/ would also overwrite that record.
+    """
+    folder, key = config.folder, read_hmac_key(config.folder, config.folder.commit_log_key)
+    for record in read_logged_trust([log.folder for log in config.commit_logs()], key) if key else ():
+        if any(map(record.has_replaced, authority.load_trusted(folder))):
+            problem, remedy = "trusts a CA that has been replaced", "cluster certs rotate --ca"
+        elif not covers(known_revocations(folder), record.revoked):
+            problem, remedy = "lacks revocations that the commit log has recorded", "cluster recover"
+        else:
+            continue
+        raise CommandError(
+            f"{folder.certs} is out of date, because it {problem}: put the current directory back, or run"
+            f" `{remedy}` and `cluster certs rotate --tokens --overlap 0s`"
+        )
 
 
 def sign_revocations(folder: ClusterFolder, received: Sequence[SignedList]) -> SignedList:

@@ -52,6 +52,7 @@ from orchestrator.pki.certificates import (
     require_local_keys,
     review_hmac_keys,
 )
+from orchestrator.pki.revocation import require_current_trust
 from orchestrator.supervisor.activity import Activity, read_cpu
 from orchestrator.supervisor.daemon import EventListener, supervise
 from orchestrator.supervisor.example_ledger import ensure_example_ledgers
@@ -179,6 +180,7 @@ def prepare(config: ClusterConfig, notify: Callable[[str], None] = lambda _: Non
         find_programs()
     warnings = require_usable_databases(config)
     require_local_keys(config)
+    require_current_trust(config)
     for message in (*warnings, *restrict_access(config)):
         notify(message)
     read_users(config)

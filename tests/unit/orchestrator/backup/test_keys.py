@@ -24,6 +24,7 @@ from orchestrator.pki import authority, certificates
 from orchestrator.pki.certificates import REVOKED, ensure_certificates, list_certificates
 from orchestrator.pki.hmac_keys import require_backup_key
 from orchestrator.pki.key_file import read_key_file, unsaved_keys_warning
+from orchestrator.supervisor.up import prepare
 
 pytestmark = pytest.mark.slow
 
@@ -167,6 +168,31 @@ def test_an_old_copy_of_the_directory_learns_the_revocations_in_the_log(machines
     machines.old.revoked.write_bytes(outdated)
     machines.new = machines.old
     assert problems(machines.fill()) == {"HDFC": REVOKED}
+
+
+@pytest.mark.parametrize(
+    ("withdrawal", "remedy"),
+    [
+        (("rotate", "operator", "--revoke"), lambda machines: machines.fill(has_keys=False)),
+        (("rotate", "--ca"), lambda machines: machines.run("certs", "rotate", "--ca")),
+    ],
+    ids=["a revocation", "a new CA"],
+)
+def test_a_cluster_starts_on_an_old_copy_of_certs_only_once_the_stolen_certificate_is_withdrawn_again(
+    machines, withdrawal, remedy
+):
+    old = machines.new = machines.old
+    shutil.copytree(old.certs, copy := old.root / "copy")
+    stolen = old.key("operator").read_bytes()
+    machines.run("certs", *withdrawal)
+    prepare(machines.config)
+    shutil.rmtree(old.certs)
+    copy.rename(old.certs)
+    with pytest.raises(CommandError):
+        prepare(machines.config)
+    remedy(machines)
+    prepare(machines.config)
+    assert old.key("operator").read_bytes() != stolen
 
 
 def test_an_old_copy_of_the_directory_replaces_a_revoked_operators_certificate(machines):
