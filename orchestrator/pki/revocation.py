@@ -111,9 +111,8 @@ def record_trust(config: ClusterConfig) -> None:
 def read_logged_trust(logs: Iterable[Path], key: bytes) -> Iterator[TrustRecord]:
     """Yield the record in each of these commit log directories, unless it cannot be read or verified."""
     for log in logs:
-        with suppress(
-            CommandError, OSError
-        ):  # A start or a recovery must not need the log's disk.
+        # A start and a recovery must remain possible without the log's disk.
+        with suppress(CommandError, OSError):
             yield from read_trust_records([log], key, unauthenticated=False)
 
 
