@@ -290,7 +290,7 @@ def _check_users(config: ClusterConfig) -> Iterator[CheckResult]:
     except ConfigError as error:
         yield from (CheckResult("users", "fail", line) for line in str(error).splitlines())
     else:
-        yield CheckResult("users", "ok", f"{len(users)} users")
+        yield CheckResult("users", "ok", f"{len(users)} users in {config.users.name}")
     if (found := demo_passwords.find_in_force(config)) is None:
         detail = "the gateway cannot be checked for demo passwords"
         yield CheckResult("passwords", "warn", detail, "run `cluster doctor` again while the cluster is running")
