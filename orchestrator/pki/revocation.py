@@ -99,7 +99,9 @@ def record_trust(config: ClusterConfig) -> None:
     """Update `nodes.security.trust_record` in the commit logs. A running gateway would take seconds to do so."""
     folder, key = config.folder, read_hmac_key(config.folder, config.folder.commit_log_key)
     if key and not config.deployment:
-        content = encode_trust_record(key, folder.ca_certificate.read_bytes(), known_revocations(folder))
+        logged = read_logged_trust([log.folder for log in config.commit_logs()], key)  # certs/ may be an old copy.
+        revoked = merge([known_revocations(folder), *(record.revoked for record in logged)])
+        content = encode_trust_record(key, folder.ca_certificate.read_bytes(), revoked)
         for log in config.commit_logs():
             with suppress(OSError):  # The gateway writes the file again when it starts.
                 if within_timeout(log.folder, log.folder.is_dir):
@@ -108,8 +110,8 @@ def record_trust(config: ClusterConfig) -> None:
                     )
 
 
-def read_logged_trust(logs: Iterable[Path], key: bytes) -> Iterator[TrustRecord]:
-    """Yield the record in each of these commit log directories, unless it cannot be read or verified."""
+def read_logged_trust(logs: Iterable[Path], key: bytes | None) -> Iterator[TrustRecord]:
+    """Yield the readable records in these commit log directories. ``key`` must verify them, unless it is None."""
     for log in logs:
         # A start and a recovery must remain possible without the log's disk.
         with suppress(CommandError, OSError):
@@ -122,17 +124,20 @@ def require_current_trust(config: ClusterConfig) -> None:
     A gateway that started on such an old copy of certs/ would also overwrite that record.
     """
     folder, key = config.folder, read_hmac_key(config.folder, config.folder.commit_log_key)
-    for record in read_logged_trust([log.folder for log in config.commit_logs()], key) if key else ():
-        if any(map(record.has_replaced, authority.load_trusted(folder))):
-            problem, remedy = "trusts a CA that has been replaced", "cluster certs rotate --ca"
-        elif not covers(known_revocations(folder), record.revoked):
-            problem, remedy = "lacks revocations that the commit log has recorded", "cluster recover"
-        else:
-            continue
-        raise CommandError(
-            f"{folder.certs} is out of date, because it {problem}: put the current directory back, or run"
-            f" `{remedy}` and `cluster certs rotate --tokens --overlap 0s`"
-        )
+    logs, trusted = [log.folder for log in config.commit_logs()], authority.load_trusted(folder)
+    # After a theft, the log's key is replaced together with the CA, so the old copy cannot verify the record.
+    if any(record.has_replaced(ca) for record in read_logged_trust(logs, None) for ca in trusted):
+        problem, remedy = "trusts a CA that has been replaced", "cluster certs rotate --ca"
+    elif key and not all(
+        covers(known_revocations(folder), record.revoked) for record in read_logged_trust(logs, key)
+    ):
+        problem, remedy = "lacks revocations that the commit log has recorded", "cluster recover"
+    else:
+        return
+    raise CommandError(
+        f"{folder.certs} is out of date, because it {problem}: put the current directory back. If it is lost, run"
+        f" `{remedy}`, and replace again every key and password that you have replaced since this copy was made"
+    )
 
 
 def sign_revocations(folder: ClusterFolder, received: Sequence[SignedList]) -> SignedList:

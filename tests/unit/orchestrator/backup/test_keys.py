@@ -24,6 +24,7 @@ from orchestrator.pki import authority, certificates
 from orchestrator.pki.certificates import REVOKED, ensure_certificates, list_certificates
 from orchestrator.pki.hmac_keys import require_backup_key
 from orchestrator.pki.key_file import read_key_file, unsaved_keys_warning
+from orchestrator.pki.revocation import record_trust
 from orchestrator.supervisor.up import prepare
 
 pytestmark = pytest.mark.slow
@@ -186,8 +187,13 @@ def test_a_cluster_starts_on_an_old_copy_of_certs_only_once_the_stolen_certifica
     stolen = old.key("operator").read_bytes()
     machines.run("certs", *withdrawal)
     prepare(machines.config)
+    if "--ca" in withdrawal:  # The procedure for a theft replaces the HMAC keys too.
+        machines.run("keys", "rotate")
+        record_trust(machines.config)
     shutil.rmtree(old.certs)
     copy.rename(old.certs)
+    if "--revoke" in withdrawal:  # This rewrites the log's record.
+        machines.run("certs", "rotate", "shell", "--revoke")
     with pytest.raises(CommandError):
         prepare(machines.config)
     remedy(machines)
