@@ -169,6 +169,7 @@ def test_every_answer_is_still_true_and_every_payment_had_a_webhook(site, rig):
     }
 
     def announced():
-        return {json.loads(request["body"])["data"]["id"] for request in recorded(rig.share / "webhooks")}
+        events = [json.loads(request["body"]) for request in recorded(rig.share / "webhooks")]
+        return {event["data"]["id"] for event in events if event["type"] != "history.truncated"}
 
     wait_until(lambda: committed <= announced(), "a webhook for each payment")

@@ -48,15 +48,17 @@ def test_a_host_keeps_its_files_in_a_reboot_and_cannot_change_the_kernels_settin
 def test_the_payer_notices_payments_that_a_restore_has_undone(rig):
     host = rig.host(1)
     host.install(NEW)
-    host.run("cluster init payments; cd payments; cluster up; cluster backup before")
+    # The default ports are in the ephemeral range, so an outgoing connection could take one first.
+    host.run("cluster init payments; sed -i 's/:50052/:20052/; s/:6005/:2006/' payments/cluster.yaml")
+    host.run("cluster up; cluster backup before", cwd="/root/payments")
     payer = Payer(host)
     payer.trust(host, "/root/payments/certs")
-    payer.start("localhost:50052")
+    payer.start("localhost:20052")
     payer.wait_for_commit()
     assert payer.verify()["committed"]
 
     host.run("cluster down; cluster restore before --yes; cluster up", cwd="/root/payments")
-    payer.start("localhost:50052")
+    payer.start("localhost:20052")
     payer.wait_for_commit()
     with pytest.raises(AssertionError, match="contradicts"):
         payer.verify()
