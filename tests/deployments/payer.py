@@ -31,7 +31,7 @@ def contradictions(answers: list[Answer], committed: set[str]) -> list[Answer]:
 
 
 class Payer:
-    """Pays 0.01 from alice@ICICI to bob@HDFC twice a second, with the previous release's client library.
+    """Pays 0.01 from alice@ICICI to bob@HDFC twice a second, with the old release's client library.
 
     The state is in the rig's shared directory under ``name``, so each cluster needs a name of its own.
     """

@@ -1,4 +1,4 @@
-"""Test hosts on this machine, with the working tree and the previous release ready to be installed on them.
+"""Test hosts on this machine, with the working tree and an old release ready to be installed on them.
 
 A rig keeps all its state in its directory, so any process can attach to a running rig by its name.
 """
@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 OLD, NEW = "2.0", "new"
-"""The previous release, and the working tree with its uncommitted changes."""
+"""The oldest release from which users can upgrade, and the working tree with its uncommitted changes."""
 OLD_COMMIT = "c767c733"
 
 HERE = Path(__file__).resolve().parent
