@@ -324,12 +324,14 @@ def test_a_helpers_phone_is_a_till_across_restarts_until_the_owner_unpairs_it(cl
     check_step(till, "till-7-unpaired")
 
 
-def test_the_screen_warns_while_the_gateway_hangs_and_continues_after_the_failover(cluster, stall):
+def test_the_screen_warns_while_the_gateway_hangs_and_continues_after_the_failover(cluster, stall, request):
+    # She logs in before the outage, because a login is retried for less time than a failover may take.
+    request.addfinalizer((alice := cluster.client("alice")).close)
+
     def pay(memo):
-        with cluster.client("alice") as alice:
-            wait_until(
-                lambda: alice.pay("alice@HDFC", "shop@HDFC", "1", "EUR", memo=memo).outcome == "committed", memo
-            )
+        wait_until(
+            lambda: alice.pay("alice@HDFC", "shop@HDFC", "1", "EUR", memo=memo).outcome == "committed", memo
+        )
         expect(stall.locator(".received li").first).to_contain_text(memo)
 
     stall.goto("/account/receive/payments")
