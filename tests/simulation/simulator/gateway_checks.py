@@ -200,11 +200,12 @@ class GatewayBatchChecks(NamedTuple):
         answered = [inquiry for inquiry, _ in self.result.inquiries]
         require(answered == inquiries, "I10 each inquiry is answered", inquiries)
         for inquiry, decisions in self.result.inquiries:
-            self._check_in_doubt_answered(inquiry.attempts, decisions)
+            self._check_in_doubt_answered(inquiry.bank, inquiry.attempts, decisions)
         coordinator, effects = self.gateway.coordinator, self.result.effects
         for event in self.events:
             if isinstance(event, gateway_batch.Connected):
-                self._check_in_doubt_answered(event.in_doubt, effects.decision_messages.get(event.bank, []))
+                decisions = effects.decision_messages.get(event.bank, [])
+                self._check_in_doubt_answered(event.bank, event.in_doubt, decisions)
                 prepared = {prepare.transaction.key for prepare in effects.prepares.get(event.bank, ())}
                 awaited = {key for key in coordinator.in_flight if coordinator.awaits(event.bank, key)}
                 require(
@@ -213,11 +214,15 @@ class GatewayBatchChecks(NamedTuple):
                     awaited,
                 )
 
-    def _check_in_doubt_answered(self, in_doubt: list[AttemptKey], decisions: list[DecisionMessage]) -> None:
+    def _check_in_doubt_answered(
+        self, bank: str, in_doubt: list[AttemptKey], decisions: list[DecisionMessage]
+    ) -> None:
         coordinator = self.gateway.coordinator
         in_flight = self.before.in_flight | coordinator.in_flight.keys() | self.result.effects.decisions.keys()
         for attempt in {*in_doubt}.difference(message.attempt for message in decisions):
-            if self.before.may_lack_records and attempt.key not in self.world.observer.decided:
+            decision = self.world.observer.decided.get(attempt.key)
+            # A decision between other banks must look like an unused key, and so like a record that may be lost.
+            if self.before.may_lack_records and (decision is None or bank not in decision.transaction.banks):
                 continue
             is_in_flight = attempt.key in in_flight and attempt.epoch == coordinator.epoch
             require(
