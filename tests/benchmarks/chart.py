@@ -4,7 +4,7 @@ import math
 from collections.abc import Sequence
 from itertools import groupby
 
-from tests.benchmarks.table import DBOS, FAIR, OURS, Row
+from tests.benchmarks.table import DBOS, FAIR, OURS, Row, format_speed
 
 _TITLE = "Speed relative to each peer"
 _WIDTH, _TOP, _ROW_HEIGHT, _LONGEST_BAR = 860, 92, 26, 84
@@ -62,5 +62,5 @@ def _draw_bar(speed: float, x: int, y: int, scale: float) -> str:
     return (
         f'<path class="{kind}" d="M{x} {y - 8}H{end:.1f}v16H{x}z"/>'
         f'<text class="{kind}" x="{end + gap:.1f}" y="{y}" text-anchor="{anchor}" font-weight="600">'
-        f"{speed:.{2 if speed < 10 else 0}f}&#215;</text>"
+        f"{format_speed(speed)}&#215;</text>"
     )

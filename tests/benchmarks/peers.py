@@ -191,7 +191,7 @@ def _publish(rows: Sequence[Row], report: str) -> None:
 @click.option(
     "--rounds",
     type=click.IntRange(1),
-    default=5,
+    default=12,
     help="The number of times that each system is measured under each load.",
 )
 @click.option(
@@ -242,7 +242,7 @@ def main(
     conditions = (
         f"These figures are for release {__version__}, with Python {machine['python']}, PostgreSQL {postgres} and"
         f" DBOS {dbos}.\nThe servers and the callers shared {machine['cores']} cores, and an fsync took"
-        f" {machine['fsync_ms']:.2f} ms.\n"
+        f" {machine['fsync_ms']:.1g} ms.\n"
         f"Each figure is the median of {rounds} alternating rounds of {slice_s:g} s."
     )
     report = "\n\n".join([*tables, "\n".join([conditions, *notes])])

@@ -30,7 +30,17 @@ class Row(NamedTuple):
     def format_figure(self, name: str) -> str:
         """Return a contestant's median with its unit."""
         figures = median(self.slices[name])
-        return f"{figures.p50_ms:.2f} ms" if self.is_latency else f"{figures.payments_per_s:,.0f}/s"
+        return f"{_round(figures.p50_ms)} ms" if self.is_latency else f"{_round(figures.payments_per_s)}/s"
+
+
+def _round(figure: float) -> str:
+    """Return a measurement with two significant digits, because a third differs from round to round."""
+    return f"{float(f'{figure:.2g}'):,.10g}"
+
+
+def format_speed(speed: float) -> str:
+    """Return a relative speed without the digits that differ between runs, which vary by a tenth or more."""
+    return f"{speed:.1g}" if speed < 0.1 else f"{speed:.{1 if speed < 3 else 0}f}"
 
 
 def judge(value: float, target: float, *, is_maximum: bool) -> str:
@@ -51,8 +61,8 @@ def format_peers(rows: Sequence[Row]) -> str:
         [
             row.title + (", p50" if row.is_latency else ""),
             *map(row.format_figure, (OURS, *PEERS)),
-            *(f"**{row.speed(peer):.2f}**" for peer in PEERS),
-            " / ".join(f"{median(row.slices[name]).cpu_us:,.0f}" for name in (OURS, *PEERS)),
+            *(f"**{format_speed(row.speed(peer))}**" for peer in PEERS),
+            " / ".join(_round(median(row.slices[name]).cpu_us) for name in (OURS, *PEERS)),
         ]
         for row in rows
     )

@@ -21,9 +21,17 @@ def make_row(ours, is_latency=False):
 
 def test_the_table_has_each_figure_with_its_unit_and_the_speed_relative_to_each_peer():
     assert format_peers([make_row(4), make_row(4, is_latency=True)]).splitlines()[2:] == [
-        "| load | 4/s | 2/s | 8/s | **2.00** | **0.50** | 100 / 100 / 100 |",
-        "| load, p50 | 4.00 ms | 2.00 ms | 8.00 ms | **0.50** | **2.00** | 100 / 100 / 100 |",
+        "| load | 4/s | 2/s | 8/s | **2.0** | **0.5** | 100 / 100 / 100 |",
+        "| load, p50 | 4 ms | 2 ms | 8 ms | **0.5** | **2.0** | 100 / 100 / 100 |",
     ]
+
+
+@pytest.mark.parametrize(
+    ("ours", "cells"),
+    [(0.687, "0.69/s | 2/s | 8/s | **0.3** | **0.09**"), (12_345, "12,000/s | 2/s | 8/s | **6172** | **1543**")],
+)
+def test_the_table_omits_the_digits_that_differ_between_runs(ours, cells):
+    assert cells in format_peers([make_row(ours)])
 
 
 def test_a_row_at_a_distance_names_its_round_trip():
@@ -46,7 +54,7 @@ def test_a_figure_must_reach_a_minimum_and_stay_within_a_maximum(value, is_maxim
 
 
 @pytest.mark.parametrize(
-    ("is_latency", "labels"), [(False, ["faster 2.00", "slower 0.50"]), (True, ["slower 0.50", "faster 2.00"])]
+    ("is_latency", "labels"), [(False, ["faster 2.0", "slower 0.5"]), (True, ["slower 0.5", "faster 2.0"])]
 )
 def test_the_chart_shows_for_each_peer_a_lower_rate_and_a_higher_latency_as_slower(is_latency, labels):
     texts = ElementTree.fromstring(draw_chart([make_row(4, is_latency)])).findall("{*}text[@class]")
