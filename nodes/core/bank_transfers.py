@@ -30,12 +30,11 @@ from itertools import accumulate, count
 from msgspec import json
 from msgspec.structs import replace
 
-from nodes.core.models import Decision, Reason, Record
+from nodes.core.funding import PASSING_REASONS
+from nodes.core.models import Decision, Record
 from nodes.core.top_up import find_references
 
 _NO_BANK_REFERENCE = "notprovided", "nonref"
-_PASSING_REASONS = Reason.BANK_UNAVAILABLE, Reason.ABORTED_BY_BANK
-"""The reasons for a decline that say nothing about the account, so that a repeat may succeed."""
 
 
 class State(IntEnum):
@@ -133,7 +132,7 @@ def state_of(transfer: BankTransfer, outcome: Decision | None) -> State:
 
 def is_worth_repeating(deposit: Decision) -> bool:
     """Return whether a deposit was declined only because the bank could not take part."""
-    return not deposit.is_committed and deposit.reason in _PASSING_REASONS
+    return not deposit.is_committed and deposit.reason in PASSING_REASONS
 
 
 def state_if_ignored(entry: StatementEntry) -> State | None:

@@ -14,19 +14,34 @@ been edited:
 A row with a *row ID* belongs to no batch, so it is committed once, whichever batches contain it. Using a row ID
 for another account, amount or kind is an error. If the row ID is unused, the table above still applies, because
 the batch may have begun without row IDs.
+
+A *payout* is the batch that pays out the stalls for a settlement window. Its key and its row IDs are reserved, and
+only its row IDs record its progress, so no other batch can pass for a payout or stand in its way.
 """
 
+import re
 import unicodedata
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
+from uuid import UUID
 
 from interbank.money import PAYMENT_MAX, format_money
 from interbank.sanitize import quote
-from nodes.core.models import Decision, Kind, Transaction
+from nodes.core.models import Decision, Kind, Reason, Transaction
 
+PASSING_REASONS = Reason.BANK_UNAVAILABLE, Reason.ABORTED_BY_BANK
+"""The reasons for a decline that say nothing about the account, so that a repeat may succeed."""
+PAYOUT_REASON = "Payout for window {}"
+_PAYOUT_KEY = "payout-window-{}"
+_PAYOUT_ROW_ID = "payout/{}/{}"
+"""Contains the window and the account. Payment IDs are derived from it, so it must never change."""
+_DERIVED_ID_VERSION = 8
+"""See `interbank.payment_files.file_payment_id`."""
 _EXAMPLES_MAX = 5
+_WARNINGS_MAX = 20
+"""The most warnings of one kind that a page shows. A command prints all of them."""
 
 
 class Row(NamedTuple):
@@ -42,6 +57,23 @@ class Row(NamedTuple):
     """
     line: int = 0
     """The line of the file that contains the row, for messages."""
+
+
+def payout_key(window: int) -> str:
+    """Return the batch key of a window's payout."""
+    return _PAYOUT_KEY.format(window)
+
+
+def payout_window(key: str) -> int:
+    """Return the window that a batch with this key pays out, or 0 if the batch is not a payout."""
+    found = re.fullmatch(_PAYOUT_KEY.format("([1-9][0-9]{0,18})"), key)
+    return int(found[1]) if found else 0
+
+
+def payout_row(window: int, account: str, amount_minor: int, line: int) -> Row:
+    """Return the row that pays out an account for a window."""
+    row_id = normalize_row_id(_PAYOUT_ROW_ID.format(window, account))
+    return Row(account, amount_minor, PAYOUT_REASON.format(window), row_id, line)
 
 
 class Funds(NamedTuple):
@@ -80,23 +112,26 @@ class Batch:
 
     Call `add` for each row, and `match` for each account. A preview then calls `check` for each account, and
     `check_ceiling` for each bank. The messages name the options of the command if ``is_command`` is true.
+    ``window`` is the window that the batch pays out, or 0.
     """
 
-    def __init__(self, kind: Kind, key: str, currency: str, *, is_command: bool = False) -> None:
-        self.kind, self.key = kind, key
+    def __init__(self, kind: Kind, key: str, currency: str, *, is_command: bool = False, window: int = 0) -> None:
+        self.kind, self.key, self.window = kind, key, window
         self.rows: list[Progress] = []
         self.by_account: dict[str, list[Progress]] = {}
         """The well-formed rows."""
         self.row_ids: set[str] = set()
         self.warnings: list[str] = []
         self._left_over: dict[str, list[Decision]] = {}
-        self._currency = currency
+        self._remainders: list[str] = []
+        self._currency, self._is_command = currency, is_command
         self._key_name = "--id" if is_command else "batch name"
         self._missing = "does not exist" + ": `cluster account ls` lists the accounts" * is_command
 
     def add(self, progress: Progress) -> None:
-        """Append a row. It gets an error if its row ID is repeated, or if only some rows have row IDs."""
+        """Append a row. It gets an error if its row ID is reserved or repeated, or if only some rows have one."""
         row = progress.row
+        progress.error = progress.error or self._check_reserved(row)
         if not progress.error and self.by_account and bool(row.row_id) != bool(self.row_ids):
             progress.error = "either every row must have an id, or none"
         if row.row_id in self.row_ids:
@@ -105,6 +140,20 @@ class Batch:
         if not progress.error:
             self.by_account.setdefault(row.account, []).append(progress)
             self.row_ids.update(filter(None, [row.row_id]))
+
+    def _check_reserved(self, row: Row) -> str:
+        if self.window:
+            payout = Kind.WITHDRAWAL, payout_row(self.window, row.account, row.amount_minor, row.line)
+            return "" if (self.kind, row) == payout else "the batch's key is reserved for payouts: use another key"
+        if re.fullmatch(_PAYOUT_ROW_ID.format("[0-9]+", ".+@.+"), row.row_id):
+            return (
+                f"the id {quote(row.row_id)} is reserved for the payouts under Settlement: give the row another id"
+            )
+        return ""
+
+    def mark_whole_balance(self, account: str) -> None:
+        """Note that an earlier preview has filled in the account's amount, or has found nothing to withdraw."""
+        self.by_account.setdefault(account, [Progress(Row(account, 0, ""))])[0].is_whole_balance = True
 
     def money(self, amount_minor: int) -> str:
         """Format an amount."""
@@ -115,7 +164,7 @@ class Batch:
 
         ``attempts`` are the decisions in the account's series, oldest first. ``outcomes`` are those of row IDs.
         """
-        own = [attempt for attempt in attempts if self._is_for(account, attempt.transaction)]
+        own = [attempt for attempt in attempts if self._is_for(account, attempt.transaction) and not self.window]
         committed, declined = defaultdict[int, list[Decision]](list), dict[int, Decision]()
         for attempt in reversed(own):
             if attempt.is_committed:
@@ -175,11 +224,13 @@ class Batch:
         rows = self.by_account[account]
         whole = next((progress for progress in rows if progress.is_whole_balance), None)
         if whole and funds and (whole.is_left or whole.is_matched):
-            if whole.is_left:
+            if whole.is_left and not whole.row.amount_minor:
                 whole.row = whole.row._replace(amount_minor=funds.available_minor)
             if rest_minor := funds.posted_minor - (whole.row.amount_minor if whole.is_left else 0):
                 key = "a new id in the row" if whole.row.row_id else f"a new {self._key_name}"
-                self.warnings.append(f"{account} keeps {self.money(rest_minor)}: withdraw that later, with {key}")
+                self._remainders.append(
+                    f"{account} keeps {self.money(rest_minor)}: withdraw that later, with {key}"
+                )
         left = [progress for progress in rows if progress.is_left and (progress.row.amount_minor or not funds)]
         if left and (problem := self._find_problem([progress.row for progress in left], funds, lookalikes)):
             left[0].error = f"{account} {problem}"
@@ -215,8 +266,14 @@ class Batch:
             )
 
     def list_warnings(self) -> list[str]:
-        """Return the remarks about the whole batch."""
-        warnings = list(self.warnings)
+        """Return the remarks about the whole batch, which both its preview and its proposal show."""
+        warnings = [*self.limit(self._remainders), *self.warnings]
+        retried = (progress.row.account for progress in self.rows if progress.is_left and progress.decision)
+        if accounts := list(dict.fromkeys(retried)):
+            warnings.append(
+                f"rows that were declined earlier are tried again, for {shorten(accounts)}: check that nobody has"
+                " moved that money by hand"
+            )
         repeated = [f"{name} ({_list_lines(rows)})" for name, rows in self.by_account.items() if len(rows) > 1]
         if repeated and not self.row_ids:
             warnings.append(f"these accounts are repeated, and every row counts: {shorten(repeated)}")
@@ -227,12 +284,32 @@ class Batch:
                 f" their ids: if the rows are new, use a new {self._key_name}; otherwise, leave them out of later"
                 " files"
             )
-        return warnings + [
+        removed = [
             f"{_amount_of(decision.transaction)} for {account} is no longer in the file, but was"
             " completed and is not undone"
             for account, decisions in self._left_over.items()
             for decision in decisions
         ]
+        return warnings + self.limit(removed)
+
+    def limit(self, warnings: list[str]) -> list[str]:
+        """Return as many warnings of one kind as the reader is shown, and count the others."""
+        if self._is_command or (rest := len(warnings) - _WARNINGS_MAX) <= 0:
+            return warnings
+        return [*warnings[:_WARNINGS_MAX], f"similar warnings apply to {rest:,} more rows"]
+
+
+def describe_largest(amounts: Iterable[tuple[str, int]], currency: str) -> str:
+    """Describe the largest sum for one account. ``amounts`` are pairs of an account and minor units."""
+    sums, counts = Counter[str](), Counter[str]()
+    for account, amount_minor in amounts:
+        sums[account] += amount_minor
+        counts[account] += 1
+    if not sums:
+        return "None"
+    [(account, sum_minor)] = sums.most_common(1)
+    rows = f", in {counts[account]:,} rows" if counts[account] > 1 else ""
+    return f"{format_money(sum_minor, currency)} for {account}{rows}"
 
 
 def _amount_of(transaction: Transaction) -> str:
@@ -254,6 +331,22 @@ def account_of(transaction: Transaction) -> str:
     if transaction.kind is Kind.DEPOSIT:
         return f"{transaction.payee}@{transaction.payee_bank}"
     return f"{transaction.payer}@{transaction.payer_bank}"
+
+
+def is_final_decline(decision: Decision, proposed_after: int) -> bool:
+    """Return whether a decision is a decline that a proposal must not try again.
+
+    ``proposed_after`` is the newest sequence number at the time of the proposal. The approver was told of earlier
+    declines, and has accepted another attempt. A bank that could not take part has only interrupted the row.
+    """
+    return (
+        not decision.is_committed and decision.reason not in PASSING_REASONS and decision.sequence > proposed_after
+    )
+
+
+def is_derived_id(payment_id: str) -> bool:
+    """Return whether a payment ID has the form of those that the gateway derives for rows, tasks and openings."""
+    return UUID(payment_id).version == _DERIVED_ID_VERSION
 
 
 def normalize_row_id(text: str) -> str:

@@ -6,5 +6,6 @@
 - `users` says whether a user can log in.
 - `bank_statements` reads the camt.053 files that staff upload or pass to a command.
 - `bank_transfers` groups and describes the transfers on such a statement.
+- `cautions` contains the warnings that both an operator's form and its proposal show.
 - `html` sets up Jinja, with the colours and charts in ``static`` and ``templates``.
 """

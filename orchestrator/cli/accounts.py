@@ -17,6 +17,7 @@ from interbank.names import (
     transaction_id_from_key,
 )
 from nodes.common.errors import CommandError
+from nodes.core.funding import is_derived_id
 from nodes.core.kinds import FROM_BANK, FUNDING
 from nodes.core.models import BY_OPERATOR, Kind, Reason
 from nodes.core.short_references import parse_short_reference
@@ -100,13 +101,19 @@ def account_ls(*, bank: str, user: str, status: str | None, output: str, folder:
     sys.exit(FAILED if listed.unavailable_banks else OK)
 
 
+def _parse_key(key: str) -> str:
+    if is_derived_id(payment_id := payment_id_from_key(key)):
+        raise ValueError("a version 8 UUID is reserved for lists, payouts and bank transfers: choose another key")
+    return payment_id
+
+
 def _transaction_options(command: Any, *, is_id_required: bool = False) -> Any:
     key = (
         "An idempotency key for this change, which can be any text. If you repeat the command with the same key,"
         " it reports the original outcome and does not make the change again."
     )
     id_option = click.option(
-        "--id", "payment_id", type=payment_id_from_key, required=is_id_required, metavar="KEY", help=key
+        "--id", "payment_id", type=_parse_key, required=is_id_required, metavar="KEY", help=key
     )
     reason_option = click.option(
         "--reason", "memo", required=True, help="The reason for this change. It is recorded permanently."

@@ -9,6 +9,7 @@ import click
 
 from interbank.money import format_money
 from interbank.names import payment_id_from_key
+from nodes.core.funding import describe_largest
 from nodes.core.models import Kind, Reason
 from orchestrator.cli.options import by_option, folder_option, ignore_column_option, output_option
 from orchestrator.config.paths import ClusterFolder
@@ -141,8 +142,8 @@ def _preview(verb: str, plan: "Plan", currency: str) -> list[str]:
     for bank in sorted({row.account.partition("@")[2] for row in plan.rows}):
         amounts_minor = [row.amount_minor for row in plan.rows if row.account.endswith(f"@{bank}")]
         lines.append(f"  at {bank}: {_total(amounts_minor, currency)}")
-    if largest := max(plan.rows, key=lambda row: row.amount_minor, default=None):
-        lines.append(f"  largest: {format_money(largest.amount_minor, currency)} on line {largest.line}")
+    if amounts := [(row.account, row.amount_minor) for row in plan.rows]:
+        lines.append(f"  largest sum: {describe_largest(amounts, currency)}")
     return lines
 
 

@@ -7,6 +7,7 @@ import csv
 import os
 import re
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from uuid import uuid4
 
@@ -14,6 +15,9 @@ import pytest
 from playwright.sync_api import expect
 
 from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest
+from nodes.core.funding import payout_row
+from nodes.core.validation import format_payment_id
+from nodes.gateway.queries.funding import Series
 from orchestrator.admin.apply import apply_declarations
 from orchestrator.admin.client import connect_gateway
 from orchestrator.config.cluster_yaml import load_config
@@ -128,13 +132,47 @@ def test_a_stall_is_paid_once_and_stays_in_the_spreadsheet_which_lists_nothing_u
     assert offers(cluster, close_window(cluster))[first] == 3000
 
 
-def test_a_withdrawal_that_uses_the_row_id_of_a_payout_for_another_reason_is_not_in_the_spreadsheet(cluster):
-    stall, window = add_stall(cluster, "10"), close_window(cluster)
-    row_id = f"payout/{window.rpartition('/')[2]}/{stall}"
-    (path := cluster.folder / "cash.csv").write_text(f"id,account,amount\n{row_id},{stall},4\n")
-    cluster.run("account", "withdraw-file", str(path), "--id", "cash", "--reason", "Paid in cash", "--yes")
-    assert (paid(cluster, window), stall in offers(cluster, window)) == ({}, False)
-    assert offers(cluster, close_window(cluster))[stall] == 600
+def upload_list(cluster, content, kind="withdrawal", reason="why"):
+    """Return the preview of a list, or the answer to its confirmation if the preview offers one."""
+    fields = {"csrf_token": cluster.dave.csrf_token("/"), "kind": kind, "name": uuid4().hex, "reason": reason}
+    send = partial(cluster.dave.request, "POST", "/top-ups/list", files={"file": ("list.csv", content.encode())})
+    preview = send(data=fields)
+    if not preview.select("[name=previewed]"):
+        return preview, None
+    return preview, send(data=fields | {"previewed": preview.attribute("[name=previewed]", "value")})
+
+
+@pytest.mark.ci
+def test_neither_a_list_nor_a_single_withdrawal_can_pass_for_a_payout(cluster):
+    cashier, window = add_stall(cluster, "10", is_cashier=True), close_window(cluster)
+    row = payout_row(int(window.rpartition("/")[2]), cashier, 1000, 1)
+    (path := cluster.folder / "cash.csv").write_text(f"id,account,amount\n{row.row_id},{cashier},10\n")
+    preview, answer = upload_list(cluster, path.read_text(), reason=row.reason)
+    assert (preview.status, answer) == (400, None)
+    cluster.run("account", "withdraw-file", str(path), "--id", "cash", "--reason", row.reason, "--yes", expect=1)
+    derived = format_payment_id(Series.of_row_id(row.row_id).first_id)
+    cluster.run("account", "withdraw", cashier, "10", "--id", derived, "--reason", row.reason, expect=2)
+    assert paid(cluster, window) == {}
+
+
+@pytest.mark.ci
+def test_the_approver_reads_the_warnings_of_a_list_on_a_phone_and_cannot_repeat_its_decline(cluster, open_page):
+    friend, other = add_stall(cluster, "1"), add_stall(cluster, "1")
+    with second_operator(cluster) as approver:
+        content = f"account,amount\n{other},30\n" + f"{friend},20\n" * 21
+        preview, answer = upload_list(cluster, content, "deposit")
+        link = answer.attribute("a", "href")
+        page = open_page(cluster, "eve", link, viewport={"width": 390, "height": 700})
+        expect(page.locator(".facts")).to_contain_text(f"₹420.00 for {friend}")
+        [warning] = [text for text in preview.texts(".notice.amber") if friend in text]
+        expect(page.locator(".warning")).to_contain_text(warning, ignore_case=True)
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+        if folder := os.environ.get("SCREENSHOTS"):
+            page.screenshot(path=Path(folder, "proposal.png"), full_page=True)
+        change(cluster, friend, "freeze")
+        approver.get(link).form("/accept").submit()
+        wait_until(lambda: "except for the declined" in approver.get(link).text, "the end of the proposal")
+        assert not approver.get(link).select("main form")
 
 
 def test_takings_are_paid_once_in_whichever_order_the_windows_are_paid_out(cluster):
@@ -191,9 +229,7 @@ def test_a_stall_that_spends_its_takings_while_the_proposal_waits_is_left_for_a_
         approver.get(link).form("/accept").submit()
         wait_until(lambda: offers(cluster, window).get(spender) == 900, "the end of the proposal")
         assert cluster.dave.get(f"{window}/payouts").texts(".badge.red").count("declined") == 1
-        # The approver could still finish this proposal, which would pay the same takings again.
-        assert offers(cluster, following) == {}
-        approver.get(link).form("/reject").submit()
+        assert not approver.get(link).select("main form")
         assert offers(cluster, following)[spender] == 900
     assert paid(cluster, window) == {}
     assert pay_out(cluster, window, {spender: 900}).location

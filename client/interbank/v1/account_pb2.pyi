@@ -185,7 +185,8 @@ class ReversePaymentRequest(google.protobuf.message.Message):
     AMOUNT_MINOR_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key of the refund, not of the payment: a UUID in lower case with hyphens. Required. Send the
-    same value with every retry, and a new value to try again after a decline.
+    same value with every retry, and a new value to try again after a decline. In a call with a session token, it
+    must not be a version 8 UUID.
     """
     actor: builtins.str
     """The user name of the person who reverses the payment. It is required with the operator's certificate. In a

@@ -228,6 +228,7 @@ class RunBatchRequest(google.protobuf.message.Message):
 
     BATCH_FIELD_NUMBER: builtins.int
     ACTOR_FIELD_NUMBER: builtins.int
+    WHOLE_BALANCE_ACCOUNTS_FIELD_NUMBER: builtins.int
     actor: builtins.str
     """The user name of the person who orders the batch. It is required with the operator's certificate. In a call
     with a session token, it is ignored and the token's user is recorded instead.
@@ -236,14 +237,21 @@ class RunBatchRequest(google.protobuf.message.Message):
     def batch(self) -> Global___FundingBatch:
         """The batch, in which every amount must be greater than 0. Required."""
 
+    @property
+    def whole_balance_accounts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The accounts whose whole balance the preview was asked for. They affect only what a second approver reads, who
+        gets the same warnings as that preview.
+        """
+
     def __init__(
         self,
         *,
         batch: Global___FundingBatch | None = ...,
         actor: builtins.str = ...,
+        whole_balance_accounts: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["batch", b"batch"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "batch", b"batch"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "batch", b"batch", "whole_balance_accounts", b"whole_balance_accounts"]) -> None: ...
 
 Global___RunBatchRequest: typing_extensions.TypeAlias = RunBatchRequest
 

@@ -33,6 +33,11 @@ class FundingServiceStub(object):
 
     A request may be at most 1 MiB, which fits about 15,000 rows. A larger batch can be run in parts with the same
     key, as long as all rows of an account are in one part.
+
+    The key `payout-window-N` is reserved for the **payout** of the closed settlement window N. Each row of a payout
+    is a withdrawal with the row ID `payout/N/ACCOUNT` and the reason `Payout for window N`, and no other batch may
+    have a row ID of that form. The account must belong to a merchant who is not a cashier. The amount must not exceed
+    the account's closing balance, less all withdrawals since the window closed.
     """
 
     def __init__(self, channel):
@@ -66,6 +71,11 @@ class FundingServiceServicer(object):
 
     A request may be at most 1 MiB, which fits about 15,000 rows. A larger batch can be run in parts with the same
     key, as long as all rows of an account are in one part.
+
+    The key `payout-window-N` is reserved for the **payout** of the closed settlement window N. Each row of a payout
+    is a withdrawal with the row ID `payout/N/ACCOUNT` and the reason `Payout for window N`, and no other batch may
+    have a row ID of that form. The account must belong to a merchant who is not a cashier. The amount must not exceed
+    the account's closing balance, less all withdrawals since the window closed.
     """
 
     def PreviewBatch(self, request, context):
@@ -97,8 +107,8 @@ class FundingServiceServicer(object):
         Errors:
 
         - `INVALID_ARGUMENT`: a field or a row is invalid. No money was moved.
-        - `FAILED_PRECONDITION`: the batch is waiting for a second operator (see `ProposalService`), or a row
-        contradicts what has been committed. No money was moved.
+        - `FAILED_PRECONDITION`: the batch is waiting for a second operator (see `ProposalService`), a row
+        contradicts what has been committed, or a payout exceeds what is owed. No money was moved.
         - `UNAVAILABLE`: some rows are left because a bank is unavailable. Repeat the request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -139,6 +149,11 @@ class FundingService(object):
 
     A request may be at most 1 MiB, which fits about 15,000 rows. A larger batch can be run in parts with the same
     key, as long as all rows of an account are in one part.
+
+    The key `payout-window-N` is reserved for the **payout** of the closed settlement window N. Each row of a payout
+    is a withdrawal with the row ID `payout/N/ACCOUNT` and the reason `Payout for window N`, and no other batch may
+    have a row ID of that form. The account must belong to a merchant who is not a cashier. The amount must not exceed
+    the account's closing balance, less all withdrawals since the window closed.
     """
 
     @staticmethod

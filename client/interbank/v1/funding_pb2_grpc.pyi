@@ -81,6 +81,11 @@ class FundingServiceStub(typing.Generic[_FundingServicePreviewBatchType, _Fundin
 
     A request may be at most 1 MiB, which fits about 15,000 rows. A larger batch can be run in parts with the same
     key, as long as all rows of an account are in one part.
+
+    The key `payout-window-N` is reserved for the **payout** of the closed settlement window N. Each row of a payout
+    is a withdrawal with the row ID `payout/N/ACCOUNT` and the reason `Payout for window N`, and no other batch may
+    have a row ID of that form. The account must belong to a merchant who is not a cashier. The amount must not exceed
+    the account's closing balance, less all withdrawals since the window closed.
     """
 
     @typing.overload
@@ -138,8 +143,8 @@ class FundingServiceStub(typing.Generic[_FundingServicePreviewBatchType, _Fundin
     Errors:
 
     - `INVALID_ARGUMENT`: a field or a row is invalid. No money was moved.
-    - `FAILED_PRECONDITION`: the batch is waiting for a second operator (see `ProposalService`), or a row
-      contradicts what has been committed. No money was moved.
+    - `FAILED_PRECONDITION`: the batch is waiting for a second operator (see `ProposalService`), a row
+      contradicts what has been committed, or a payout exceeds what is owed. No money was moved.
     - `UNAVAILABLE`: some rows are left because a bank is unavailable. Repeat the request.
     """
 
@@ -166,6 +171,11 @@ class FundingServiceServicer(metaclass=abc.ABCMeta):
 
     A request may be at most 1 MiB, which fits about 15,000 rows. A larger batch can be run in parts with the same
     key, as long as all rows of an account are in one part.
+
+    The key `payout-window-N` is reserved for the **payout** of the closed settlement window N. Each row of a payout
+    is a withdrawal with the row ID `payout/N/ACCOUNT` and the reason `Payout for window N`, and no other batch may
+    have a row ID of that form. The account must belong to a merchant who is not a cashier. The amount must not exceed
+    the account's closing balance, less all withdrawals since the window closed.
     """
 
     @abc.abstractmethod
@@ -206,8 +216,8 @@ class FundingServiceServicer(metaclass=abc.ABCMeta):
         Errors:
 
         - `INVALID_ARGUMENT`: a field or a row is invalid. No money was moved.
-        - `FAILED_PRECONDITION`: the batch is waiting for a second operator (see `ProposalService`), or a row
-          contradicts what has been committed. No money was moved.
+        - `FAILED_PRECONDITION`: the batch is waiting for a second operator (see `ProposalService`), a row
+          contradicts what has been committed, or a payout exceeds what is owed. No money was moved.
         - `UNAVAILABLE`: some rows are left because a bank is unavailable. Repeat the request.
         """
 

@@ -36,7 +36,7 @@ class _ProposalStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     PROPOSAL_STATE_RUNNING: _ProposalState.ValueType  # 2
     """The proposal was accepted, and its request is running."""
     PROPOSAL_STATE_DONE: _ProposalState.ValueType  # 3
-    """The proposal was accepted, and its request has taken effect."""
+    """The proposal was accepted, and its request has taken effect, except for any declined steps."""
     PROPOSAL_STATE_REFUSED: _ProposalState.ValueType  # 4
     """The proposal was accepted, but the gateway or a bank refused its request."""
     PROPOSAL_STATE_UNCONFIRMED: _ProposalState.ValueType  # 5
@@ -61,7 +61,7 @@ PROPOSAL_STATE_WAITING: ProposalState.ValueType  # 1
 PROPOSAL_STATE_RUNNING: ProposalState.ValueType  # 2
 """The proposal was accepted, and its request is running."""
 PROPOSAL_STATE_DONE: ProposalState.ValueType  # 3
-"""The proposal was accepted, and its request has taken effect."""
+"""The proposal was accepted, and its request has taken effect, except for any declined steps."""
 PROPOSAL_STATE_REFUSED: ProposalState.ValueType  # 4
 """The proposal was accepted, but the gateway or a bank refused its request."""
 PROPOSAL_STATE_UNCONFIRMED: ProposalState.ValueType  # 5
@@ -88,7 +88,7 @@ class _StepStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._Enum
     STEP_STATE_DONE: _StepState.ValueType  # 2
     """The step has taken effect, through this proposal or earlier."""
     STEP_STATE_DECLINED: _StepState.ValueType  # 3
-    """A bank declined the step."""
+    """A bank declined the step, and this proposal does not try it again."""
     STEP_STATE_SKIPPED: _StepState.ValueType  # 4
     """The step is listed only for information, such as a debit on a bank statement."""
 
@@ -101,7 +101,7 @@ STEP_STATE_LEFT: StepState.ValueType  # 1
 STEP_STATE_DONE: StepState.ValueType  # 2
 """The step has taken effect, through this proposal or earlier."""
 STEP_STATE_DECLINED: StepState.ValueType  # 3
-"""A bank declined the step."""
+"""A bank declined the step, and this proposal does not try it again."""
 STEP_STATE_SKIPPED: StepState.ValueType  # 4
 """The step is listed only for information, such as a debit on a bank statement."""
 Global___StepState: typing_extensions.TypeAlias = StepState
@@ -120,17 +120,21 @@ class Proposal(google.protobuf.message.Message):
 
         LABEL_FIELD_NUMBER: builtins.int
         TEXT_FIELD_NUMBER: builtins.int
+        IS_WARNING_FIELD_NUMBER: builtins.int
         label: builtins.str
         """A short heading for the effect, such as `Amount` or `Reason`."""
         text: builtins.str
         """The text to display under the heading."""
+        is_warning: builtins.bool
+        """True if the text is a warning, which a page should make prominent."""
         def __init__(
             self,
             *,
             label: builtins.str = ...,
             text: builtins.str = ...,
+            is_warning: builtins.bool = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["label", b"label", "text", b"text"]) -> None: ...
+        def ClearField(self, field_name: typing.Literal["is_warning", b"is_warning", "label", b"label", "text", b"text"]) -> None: ...
 
     ID_FIELD_NUMBER: builtins.int
     STATE_FIELD_NUMBER: builtins.int
@@ -149,6 +153,7 @@ class Proposal(google.protobuf.message.Message):
     INVITED_ROLE_FIELD_NUMBER: builtins.int
     STEPS_FIELD_NUMBER: builtins.int
     CAN_FINISH_FIELD_NUMBER: builtins.int
+    PAYOUT_WINDOW_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The ID of the proposal. It is random, so it never refers to a different request, even after the gateway
     restarts.
@@ -176,6 +181,8 @@ class Proposal(google.protobuf.message.Message):
     field becomes false on any event that cancels a waiting proposal, and `explanation` then names that event. It
     is never true for `ResolveInDoubt`, or for a request whose `idempotency_key` is empty.
     """
+    payout_window: builtins.int
+    """For a payout (see `FundingService`), the number of its window. It is 0 for other requests."""
     @property
     def details(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Proposal.Detail]:
         """A description of every field of the request that has an effect. Passwords and password hashes are never
@@ -234,9 +241,10 @@ class Proposal(google.protobuf.message.Message):
         invited_role: interbank.v1.access_pb2.Role.ValueType = ...,
         steps: collections.abc.Iterable[Global___ProposalStep] | None = ...,
         can_finish: builtins.bool = ...,
+        payout_window: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["expires_at", b"expires_at", "link", b"link", "proposed_at", b"proposed_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["can_finish", b"can_finish", "decided_by", b"decided_by", "details", b"details", "duplicate_proposal_ids", b"duplicate_proposal_ids", "duplicate_transaction_ids", b"duplicate_transaction_ids", "expires_at", b"expires_at", "explanation", b"explanation", "id", b"id", "invited_role", b"invited_role", "invited_user", b"invited_user", "link", b"link", "proposed_at", b"proposed_at", "proposer", b"proposer", "state", b"state", "steps", b"steps", "title", b"title", "transaction_id", b"transaction_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["can_finish", b"can_finish", "decided_by", b"decided_by", "details", b"details", "duplicate_proposal_ids", b"duplicate_proposal_ids", "duplicate_transaction_ids", b"duplicate_transaction_ids", "expires_at", b"expires_at", "explanation", b"explanation", "id", b"id", "invited_role", b"invited_role", "invited_user", b"invited_user", "link", b"link", "payout_window", b"payout_window", "proposed_at", b"proposed_at", "proposer", b"proposer", "state", b"state", "steps", b"steps", "title", b"title", "transaction_id", b"transaction_id"]) -> None: ...
 
 Global___Proposal: typing_extensions.TypeAlias = Proposal
 

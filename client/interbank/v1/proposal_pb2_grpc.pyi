@@ -154,7 +154,8 @@ class ProposalServiceStub(typing.Generic[_ProposalServiceListProposalsType, _Pro
     """Accepts another operator's proposal and starts its request, which continues even if this call is cancelled.
     The call returns the proposal with the result, or after three seconds in `PROPOSAL_STATE_RUNNING`.
 
-    If `Proposal.can_finish` is true, the call runs the request again, which does only what is left. Any other
+    If `Proposal.can_finish` is true, the call runs the request again, which does only what is left. It does not
+    repeat a step that a bank has declined, nor a deposit or a withdrawal that has since been made by hand. Any other
     proposal that is not waiting is returned unchanged.
 
     Errors:
@@ -226,7 +227,8 @@ class ProposalServiceServicer(metaclass=abc.ABCMeta):
         """Accepts another operator's proposal and starts its request, which continues even if this call is cancelled.
         The call returns the proposal with the result, or after three seconds in `PROPOSAL_STATE_RUNNING`.
 
-        If `Proposal.can_finish` is true, the call runs the request again, which does only what is left. Any other
+        If `Proposal.can_finish` is true, the call runs the request again, which does only what is left. It does not
+        repeat a step that a bank has declined, nor a deposit or a withdrawal that has since been made by hand. Any other
         proposal that is not waiting is returned unchanged.
 
         Errors:

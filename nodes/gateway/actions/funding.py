@@ -2,16 +2,22 @@
 
 The decisions under the rows' payment IDs (`nodes.gateway.queries.funding`) are the only record of a run. A run may
 therefore be interrupted at any point, and several runs may order the same rows at once.
+
+A run for a proposal does only what its approver has accepted, because one operator can finish it alone. It does
+not repeat a decline, and when it is finished, it leaves out the rows that have since been made up by hand.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
+from contextvars import ContextVar
 from functools import partial
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from interbank.money import format_money
 from nodes.core.coordinator import Decided, IdempotencyConflict, RecordConflict
-from nodes.core.funding import Batch, Row
+from nodes.core.funding import Batch, Row, account_of, is_final_decline
 from nodes.core.models import BY_OPERATOR, Decision, Kind, Transaction
 from nodes.gateway.actions.submitter import Submitter
 from nodes.gateway.batch import GatewayState, ReadState
@@ -19,12 +25,27 @@ from nodes.gateway.codecs.funding import parse_row
 from nodes.gateway.codecs.payments import rejection_error
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.batches import match_batch, refuse_contradictions
-from nodes.gateway.queries.funding import Series, load_series, read_series
-from nodes.rpc.errors import RETRY_AFTER_S, RpcError, Unavailable
+from nodes.gateway.queries.funding import Series, has_row_id, load_series, read_series, scan_committed
+from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, RpcError, Unavailable
 
 _IN_FLIGHT_MAX = 100
 """How many rows a run orders at once. They share a group commit, and other payments wait for no more than that."""
 _RIVAL_POLL_S = 0.05
+
+
+class Approval(NamedTuple):
+    """The proposal that the current call carries out."""
+
+    proposed_after: int
+    """The newest sequence number at the time of the proposal."""
+    is_finishing: bool
+    """Whether an earlier run of the proposal was interrupted."""
+
+
+current_approval: ContextVar[Approval | None] = ContextVar("current_approval", default=None)
+
+_Effect = tuple[str, int]
+"""The account and the amount of a deposit or a withdrawal."""
 
 
 class Funder:
@@ -39,7 +60,8 @@ class Funder:
         """Order each row whose row ID has not been committed, and return one decision for each row.
 
         If a row ID was committed earlier, its decision is returned, even if it has another kind, account or
-        amount. A declined row is attempted again by the next call.
+        amount. A declined row is attempted again by the next call, unless that call carries out an older
+        proposal.
 
         Raises `InvalidArgument` before any money moves if a row is malformed. If a row cannot be started, the
         other rows are completed, and then its `RpcError` is raised, such as `Unavailable` if its bank is down.
@@ -54,11 +76,12 @@ class Funder:
                 earlier = series[row_id].outcome()
                 if earlier and earlier.is_committed:
                     decided[row_id] = earlier
-                elif decision := await self._attempt(series[row_id], orders[row_id]):
+                elif decision := await self._attempt(series[row_id], orders[row_id], by_hand):
                     decided[row_id] = decision
 
         await self._require_records()
         await read_series(self._engine, series.values())
+        by_hand = await find_made_by_hand(self._engine, kind)
         await _run_all([partial(complete, row_id) for row_id in series])
         return [decided[row.row_id] for row in rows]
 
@@ -81,7 +104,7 @@ class Funder:
             while not any(progress.error for progress in rows):
                 for index, progress in list(untried.items()):
                     if progress.is_left:
-                        if not await self._attempt(series[account], orders[progress.row]):
+                        if not await self._attempt(series[account], orders[progress.row], by_hand):
                             break
                         del untried[index]
                 else:
@@ -91,6 +114,7 @@ class Funder:
         if batch.row_ids:
             await self.order(batch.kind, [progress.row for progress in batch.rows if progress.is_left], actor)
         else:
+            by_hand = await find_made_by_hand(self._engine, batch.kind, series.values())
             await _run_all([partial(complete, account) for account in batch.by_account])
         await match_batch(self._engine, batch)
 
@@ -98,8 +122,18 @@ class Funder:
         if await self._engine.read(_may_lack_records):
             raise Unavailable("the gateway's records may be incomplete", retry_after_s=RETRY_AFTER_S)
 
-    async def _attempt(self, series: Series, order: Transaction) -> Decision | None:
-        """Order a row under the next ID. If somebody else has used that ID, reload the series and return None."""
+    async def _attempt(self, series: Series, order: Transaction, by_hand: Container[_Effect]) -> Decision | None:
+        """Order a row under the next ID. If somebody else has used that ID, reload the series and return None.
+
+        If the row's decline is final for the current proposal, return that decline instead.
+        """
+        if approval := current_approval.get():
+            for earlier in series.decisions.values():
+                if is_final_decline(earlier, approval.proposed_after) and _effect_of(
+                    earlier.transaction
+                ) == _effect_of(order):
+                    return earlier
+        refuse_made_by_hand(order, by_hand)
         # An attempt that a recovery has left in doubt may still commit, and may lie beyond a gap.
         for (payment_id, initiator), bank in self._engine.coordinator.contradicted.items():
             if initiator == BY_OPERATOR and payment_id.startswith(series.prefix):
@@ -115,6 +149,35 @@ class Funder:
             if await self._engine.query(partial(_reload, series, payment_id)):
                 return None
             await asyncio.sleep(_RIVAL_POLL_S)
+
+
+def _effect_of(transaction: Transaction) -> _Effect:
+    return account_of(transaction), transaction.amount_minor
+
+
+async def find_made_by_hand(engine: PaymentEngine, kind: Kind, own: Iterable[Series] = ()) -> set[_Effect]:
+    """If the current call finishes a proposal, return what others have deposited or withdrawn since the proposal.
+
+    A transaction with a row ID is omitted, because that ID says which row it is.
+    """
+    if not ((approval := current_approval.get()) and approval.is_finishing):
+        return set()
+    own_ids = {payment_id for series in own for payment_id in series.decisions}
+    return {
+        _effect_of(decision.transaction)
+        async for decision in scan_committed(engine, kind, approval.proposed_after)
+        if not (decision.transaction.payment_id in own_ids or has_row_id(decision.transaction.payment_id))
+    }
+
+
+def refuse_made_by_hand(order: Transaction, by_hand: Container[_Effect]) -> None:
+    """Raise `FailedPrecondition` if `find_made_by_hand` has found a transaction with the effect of ``order``."""
+    if _effect_of(order) in by_hand:
+        raise FailedPrecondition(
+            f"{account_of(order)} has had another {order.kind.name.lower()} of"
+            f" {format_money(order.amount_minor, order.currency)} since this was proposed, so it is left out:"
+            " abandon the rest, and propose again whatever is still needed"
+        )
 
 
 async def _may_lack_records(state: ReadState) -> bool:

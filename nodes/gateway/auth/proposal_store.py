@@ -79,6 +79,8 @@ class _Stored(Struct):
     basis: Basis | None
     proposer_changed_at_us: int
     changed_at_s: float
+    proposed_after: int | None = None
+    """Release 3.1.0 did not store this field."""
 
 
 @dataclass(slots=True)
@@ -93,6 +95,8 @@ class Held:
     proposer_changed_at_us: int = 0
     changed_at_s: float = 0.0
     """The Unix time at which the proposal entered its state."""
+    proposed_after: int = 0
+    """The newest sequence number when the proposal was described."""
     approver: Caller | None = None
     """The call that has accepted the proposal, while its request is running. It is never stored."""
     link: ActivationLink | None = field(default=None, repr=False)
@@ -260,7 +264,7 @@ class ProposalStore:
         found = []
         for row in await state.store.tables.proposals():
             try:
-                found.append(self._unseal(row))
+                found.append(await self._unseal(row, state))
             except (InvalidTag, ValueError):  # The row was altered, or the key has been rotated.
                 self._unsaved.add(row.id)
         for held in sorted(found, key=lambda held: held.proposal.proposed_at.ToMicroseconds()):
@@ -278,22 +282,37 @@ class ProposalStore:
             held.basis,
             held.proposer_changed_at_us,
             held.changed_at_s,
+            held.proposed_after,
         )
         key, nonce = held.proposal.id, secrets.token_bytes(_NONCE_BYTES)
         return ProposalRow(key, nonce + self._cipher.encrypt(nonce, msgpack.encode(stored), key.encode()))
 
-    def _unseal(self, row: ProposalRow) -> Held:
+    async def _unseal(self, row: ProposalRow, state: GatewayState) -> Held:
         plain = self._cipher.decrypt(row.sealed[:_NONCE_BYTES], row.sealed[_NONCE_BYTES:], row.id.encode())
         stored = msgpack.decode(plain, type=_Stored)
+        proposal = pb.Proposal.FromString(stored.proposal)
+        if stored.proposed_after is None:
+            stored.proposed_after = await _find_sequence_at(proposal.proposed_at.ToMicroseconds(), state)
         return Held(
-            pb.Proposal.FromString(stored.proposal),
+            proposal,
             stored.method,
             GetMessageClass(find_method(stored.method).input_type).FromString(stored.request),
             stored.origin,
             stored.basis,
             stored.proposer_changed_at_us,
             stored.changed_at_s,
+            stored.proposed_after,
         )
+
+
+async def _find_sequence_at(at_us: int, state: GatewayState) -> int:
+    """Return the sequence number of the last decision before a time, or 0, by binary search."""
+    low, high = 0, state.last_sequence
+    while low < high:
+        middle = (low + high + 1) // 2
+        found = await state.store.read_decisions(middle - 1, middle)
+        low, high = (middle, high) if found and found[0].decided_at_us < at_us else (low, middle - 1)
+    return low
 
 
 def _is_run_by(held: Held, caller: Caller) -> bool:

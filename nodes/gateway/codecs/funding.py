@@ -9,7 +9,7 @@ from interbank.sanitize import validate_memo
 from interbank.v1 import funding_pb2 as pb
 from interbank.v1.account_pb2 import ChangeAccountRequest
 from interbank.v1.payment_pb2 import DeclineReason, Outcome, TransactionKind
-from nodes.core.funding import Batch, Progress, Row, normalize_row_id
+from nodes.core.funding import Batch, Progress, Row, normalize_row_id, payout_window
 from nodes.core.kinds import FUNDING
 from nodes.core.models import Kind, Transaction
 from nodes.gateway.codecs.operator import parse_change
@@ -43,7 +43,7 @@ def parse_batch(batch: pb.FundingBatch, currency: str, *, is_command: bool = Fal
         raise invalid_fields(("batch.key", str(error))) from None
     if not batch.rows:
         raise invalid_fields(("batch.rows", "must not be empty"))
-    parsed = Batch(Kind(batch.kind), key, currency, is_command=is_command)
+    parsed = Batch(Kind(batch.kind), key, currency, is_command=is_command, window=payout_window(batch.key))
     add_rows(parsed, batch.rows)
     return parsed
 
@@ -83,6 +83,14 @@ def parse_run(request: pb.RunBatchRequest, currency: str) -> Batch:
             )
             raise invalid_fields((f"batch.rows[{index}]", problem))
     return batch
+
+
+def parse_whole_balances(request: pb.RunBatchRequest) -> set[str]:
+    """Return the accounts whose whole balance was previewed. Raises `InvalidArgument`."""
+    try:
+        return {*map(normalize_account, request.whole_balance_accounts)}
+    except ValueError as error:
+        raise invalid_fields(("whole_balance_accounts", str(error))) from None
 
 
 def results_to_proto(

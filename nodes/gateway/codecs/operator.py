@@ -1,20 +1,16 @@
 """Validates operators' requests about accounts, settlement windows and in-doubt attempts."""
 
-from uuid import UUID
-
 from interbank.money import EXPONENTS, fold_currency
 from interbank.names import USER_NAME_RULE, is_payment_id, is_user_name, split_account
 from interbank.sanitize import validate_memo
 from interbank.v1 import account_pb2, settlement_pb2
+from nodes.core.funding import is_derived_id
 from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
 from nodes.core.kinds import FROM_BANK, FUNDING, STATUS_CHANGES
 from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Transaction
 from nodes.core.validation import ValidationError, validate_follow_on
 from nodes.gateway.codecs.payments import payment_id_from_request
 from nodes.rpc.errors import invalid_fields
-
-_DERIVED_ID_VERSION = 8
-"""See `interbank.payment_files.file_payment_id`."""
 
 
 def parse_change(request: account_pb2.ChangeAccountRequest) -> Transaction:
@@ -86,10 +82,10 @@ def validate_justification(reason: str) -> None:
         raise invalid_fields(("reason", f"must be one line of 1 to {JUSTIFICATION_MAX} characters"))
 
 
-def refuse_derived_id(request: account_pb2.ChangeAccountRequest) -> None:
+def refuse_derived_id(request: account_pb2.ChangeAccountRequest | account_pb2.ReversePaymentRequest) -> None:
     """Raise `InvalidArgument` if a single change would use an ID that the gateway derives for a row or a task.
 
     The decision under such an ID says that the row is done, and an approver does not see the ID.
     """
-    if is_payment_id(request.payment_id) and UUID(request.payment_id).version == _DERIVED_ID_VERSION:
+    if is_payment_id(request.payment_id) and is_derived_id(request.payment_id):
         raise invalid_fields(("payment_id", "must not be a version 8 UUID, which is reserved for batches"))

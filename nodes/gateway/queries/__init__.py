@@ -12,5 +12,6 @@ figures        totals the whole cluster's last 30 days
 people         finds users by name
 payees         tells a payer who owns an account
 funding        finds the attempts at a row of deposits or withdrawals, from which `batches` derives a preview
+payouts        checks that a payout withdraws no more than the stalls are owed
 proposal_text  describes a proposed change for the second approver
 """

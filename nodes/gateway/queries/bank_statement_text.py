@@ -11,6 +11,7 @@ from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1 import proposal_pb2
 from interbank.v1.proposal_pb2 import ProposalStep
 from nodes.core.bank_transfers import State
+from nodes.core.funding import describe_largest
 from nodes.core.funding import shorten as list_some
 from nodes.gateway.codecs.admin import check_field, parse_reason
 from nodes.gateway.codecs.bank_statements import shorten
@@ -27,6 +28,7 @@ from nodes.gateway.queries.bank_statements import (
 )
 from nodes.gateway.queries.people import read_owner_names
 from nodes.presentation.bank_transfers import count_and_total, describe_state, fingerprint
+from nodes.presentation.cautions import WARNING_LABEL, warn_of_transfer
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument
 
 _Details = list[tuple[str, str]]
@@ -68,9 +70,12 @@ async def describe_import(request: pb.ImportStatementRequest, engine: PaymentEng
         ("Money in", add_up([item for item in booked if item.entry.is_credit])),
         ("Money out", add_up([item for item in booked if not item.entry.is_credit])),
         ("To be credited now", add_up(due)),
+        ("Largest sum", describe_largest(((item.account, item.entry.amount_minor) for item in due), currency)),
         ("Credited earlier", add_up([item for item in items if item.state is State.CREDITED])),
         ("Left for staff to resolve", add_up(listed)),
     ]
+    if others := sum(item.state in (State.REVERSAL, State.FOREIGN_CURRENCY) for item in items):
+        details.append(("Reversals and foreign currencies", f"{others:,}"))
     if declines := await predict_declines(engine, bank, due):
         refused = [item for item in due if item.transfer and item.transfer.id in declines]
         cause = "because an account is frozen or closed, or because of the ceiling"
@@ -79,7 +84,9 @@ async def describe_import(request: pb.ImportStatementRequest, engine: PaymentEng
         total = count_and_total([transfer.amount_minor for transfer in missing], currency)
         accounts = {item.account or "no account" for item in await read_items(engine, missing[:MISSING_MAX])}
         warning = f"This statement lacks credits that earlier ones had for these dates: {total}, for"
-        details.append(("Warning", f"{warning} {list_some(sorted(accounts))}. One of them may have been altered."))
+        details.append(
+            (WARNING_LABEL, f"{warning} {list_some(sorted(accounts))}. One of them may have been altered.")
+        )
     effect = (
         "Members can spend the money immediately. Before you accept, download the same days from the real bank"
         " yourself, preview that file under Top-ups, and check that it has the same fingerprint."
@@ -116,6 +123,8 @@ async def describe_resolution(request: pb.ResolveTransferRequest, engine: Paymen
     else:
         title = f"Dismiss {subject}"
         details.append(("Effect", "No money moves, and the entry can never be credited. This cannot be undone."))
+    if warning := warn_of_transfer(item.state, item.entry.is_credit):
+        details.append((WARNING_LABEL, warning))
     return title, [*details, ("Reason", parse_reason(request.reason))]
 
 

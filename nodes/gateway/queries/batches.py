@@ -2,24 +2,25 @@
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 
 from interbank.sanitize import quote
 from interbank.v1 import proposal_pb2
 from interbank.v1.funding_pb2 import RunBatchRequest
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE
-from nodes.core.funding import Batch, Funds, Progress, account_of, shorten
+from nodes.core.funding import Batch, Funds, Progress, account_of, describe_largest, is_final_decline, shorten
 from nodes.core.models import Decision, Kind
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.batch import ReadState
-from nodes.gateway.codecs.funding import parse_batch, parse_run
+from nodes.gateway.codecs.funding import parse_batch, parse_run, parse_whole_balances
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.queries.funding import Series, has_row_id, read_series
+from nodes.gateway.queries.funding import Series, has_row_id, read_series, scan_committed
+from nodes.gateway.queries.payouts import check_payout
 from nodes.gateway.queries.people import read_owner_names
+from nodes.presentation.cautions import WARNING_LABEL
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, Unavailable, idempotency_conflict
-from nodes.storage.search import terms
-from nodes.storage.search.reader import Found, search
+from nodes.storage.copy import pages
 
 _PAGE = 500
 _BALANCES_PAGE = 1000
@@ -55,7 +56,7 @@ async def preview_batch(engine: PaymentEngine, batch: Batch) -> None:
     await match_batch(engine, batch)
     lookalikes, removed = set[tuple[str, int, str]](), defaultdict[str, list[Decision]](list)
     # No key leads to the accounts that were removed from the file, or to the row IDs that it has lost.
-    async for decision in _scan_committed(engine, batch.kind):
+    async for decision in scan_committed(engine, batch.kind):
         transaction = decision.transaction
         if (account := account_of(transaction)) in batch.by_account:
             if has_row_id(transaction.payment_id):
@@ -70,24 +71,20 @@ async def preview_batch(engine: PaymentEngine, batch: Batch) -> None:
             await asyncio.sleep(0)  # Let payments continue.
     for bank, room_minor in rooms_minor.items():
         batch.check_ceiling(bank, room_minor)
+    if batch.kind is Kind.WITHDRAWAL and (floats := await _find_floats(engine, batch)):
+        batch.warnings.append(f"these balances are cashiers' floats, so do not pay them out: {shorten(floats)}")
 
 
-async def _scan_committed(engine: PaymentEngine, kind: Kind) -> AsyncIterator[Decision]:
-    """Yield the committed transactions of one kind, newest first. The search index skips all other decisions."""
-    query = terms.Query(
-        (terms.by_bank(""),),
-        terms.categories_where(lambda category: category.kind is kind and category.is_committed),
-    )
+async def _find_floats(engine: PaymentEngine, batch: Batch) -> list[str]:
+    """Return the accounts of the rows that are left whose owners are cashiers."""
 
-    async def read(sequences: range, state: ReadState) -> Found:
-        return await search(state.store, query, range(min(sequences.start, state.last_sequence), 0, -1), _PAGE)
+    async def read(page: list[str], state: ReadState) -> list[str]:
+        users = await state.store.registry.load_users({account.partition("@")[0] for account in page})
+        cashiers = {name for name, user in users.items() if user.merchant and user.merchant.is_cashier}
+        return [account for account in page if account.partition("@")[0] in cashiers]
 
-    rest = range(2**63 - 1, 0, -1)
-    while rest:
-        found, rest = await engine.read(partial(read, rest))
-        for decision in found:
-            if decision.is_committed and decision.transaction.kind is kind:
-                yield decision
+    accounts = dict.fromkeys(progress.row.account for progress in batch.rows if progress.is_left)
+    return [account for page in pages(accounts, _PAGE) for account in await engine.read(partial(read, page))]
 
 
 async def _read_banks(engine: PaymentEngine, batch: Batch) -> tuple[dict[str, Funds], dict[str, int]]:
@@ -146,29 +143,52 @@ async def describe_batch(
     batch = parse_run(request, currency)
     await match_batch(engine, batch)
     refuse_contradictions(batch)
-    rows = [progress.row for progress in batch.rows]
-    total, largest = (
-        batch.money(sum(row.amount_minor for row in rows)),
-        max(rows, key=lambda row: row.amount_minor),
-    )
-    accounts = f"{len(batch.by_account):,} accounts" if len(batch.by_account) > 1 else largest.account
+    owed_minor = await check_payout(engine, batch) if batch.window else {}
+    rows, left = [it.row for it in batch.rows], [it.row for it in batch.rows if it.is_left]
+    total = batch.money(sum(row.amount_minor for row in rows))
+    noun = "stalls" if batch.window else "accounts"
+    accounts = f"{len(batch.by_account):,} {noun}" if len(batch.by_account) > 1 else rows[0].account
     details = [
         ("Deposits" if batch.kind is Kind.DEPOSIT else "Withdrawals", f"{len(rows):,}"),
         ("Total", total),
-        ("Largest", f"{batch.money(largest.amount_minor)} for {largest.account}"),
+        ("Largest sum", describe_largest(((row.account, row.amount_minor) for row in left), currency)),
     ]
     if done_minor := sum(progress.row.amount_minor for progress in batch.rows if progress.is_done):
         details.append(("Completed earlier", f"{batch.money(done_minor)}, which is not moved again"))
-    scope = "whichever batches contain it" if batch.row_ids else "however often this batch is repeated"
-    details.append(("Batch", quote(request.batch.key)))
-    details.append(("Effect", f"Each row moves its money once, {scope}."))
-    details.append(("Reason", shorten(reasons := list(dict.fromkeys(row.reason for row in rows)))))
-    title = f"Deposit {total} into" if batch.kind is Kind.DEPOSIT else f"Withdraw {total} from"
-    return f"{title} {accounts}" + (f": {reasons[0]}" if len(reasons) == 1 else ""), details
+    if whole_balances := parse_whole_balances(request):
+        details.append(("Whole balances", f"{len(whole_balances):,}. Money that arrives later is not withdrawn."))
+    for account in sorted(whole_balances):
+        batch.mark_whole_balance(account)
+    await preview_batch(engine, batch)
+    # The console proposes no list that has errors, but an operator can also call the gateway directly.
+    warnings = batch.limit([progress.error for progress in batch.rows if progress.error]) + batch.list_warnings()
+    if batch.window:
+        warnings += batch.limit(
+            [
+                f"{row.account} is owed {batch.money(owed_minor[row.account])}, but is paid only"
+                f" {batch.money(row.amount_minor)}: the rest is included in the next window's payout"
+                for row in left
+                if row.amount_minor < owed_minor[row.account]
+            ]
+        )
+        title = f"Pay out {total} to {accounts} for window {batch.window}"
+        details.append(("Effect", "Each stall is paid once for this window, and no more than it is owed."))
+    else:
+        reasons = list(dict.fromkeys(row.reason for row in rows))
+        title = f"Deposit {total} into" if batch.kind is Kind.DEPOSIT else f"Withdraw {total} from"
+        title += f" {accounts}" + (f": {reasons[0]}" if len(reasons) == 1 else "")
+        scope = "whichever batches contain it" if batch.row_ids else "however often this batch is repeated"
+        effect = f"Each row moves its money once, {scope}."
+        if batch.kind is Kind.WITHDRAWAL:
+            effect += " This is an uploaded list and not a window's payout, so nobody has checked what is owed."
+        details += [("Batch", quote(request.batch.key)), ("Effect", effect), ("Reason", shorten(reasons))]
+    return title, details + [(WARNING_LABEL, warning) for warning in warnings]
 
 
-async def list_batch_steps(request: RunBatchRequest, engine: PaymentEngine) -> list[proposal_pb2.ProposalStep]:
-    """Return one step for each row of a proposed batch, in the same order."""
+async def list_batch_steps(
+    request: RunBatchRequest, engine: PaymentEngine, proposed_after: int
+) -> list[proposal_pb2.ProposalStep]:
+    """Return one step for each row of a proposed batch, in the same order. See `is_final_decline`."""
     batch = parse_batch(request.batch, currency="")  # Only the checks of a preview need the currency.
     await match_batch(engine, batch)
     names = await read_owner_names(engine, batch.by_account)
@@ -178,14 +198,15 @@ async def list_batch_steps(request: RunBatchRequest, engine: PaymentEngine) -> l
         if progress.is_done:
             state = proposal_pb2.STEP_STATE_DONE
         elif progress.decision and not progress.error:
-            state, note = (
-                proposal_pb2.STEP_STATE_DECLINED,
-                progress.decision.reason.name.capitalize().replace("_", " "),
-            )
+            why = progress.decision.reason.name.capitalize().replace("_", " ")
+            if is_final_decline(progress.decision, proposed_after):
+                state, note = proposal_pb2.STEP_STATE_DECLINED, why
+            else:
+                note += f" · Last attempt: {why}"
         return proposal_pb2.ProposalStep(
             action=batch.kind.name.capitalize(),
             account=row.account,
-            name=names[row.account],
+            name=names.get(row.account, ""),
             amount_minor=row.amount_minor,
             note=note,
             state=state,

@@ -17,11 +17,14 @@ from nodes.gateway.queries.user_tasks import list_task_steps
 from nodes.gateway.registry.idempotency import KeyedRequest
 
 
-async def list_steps(request: Message, engine: PaymentEngine) -> list[ProposalStep]:
-    """Return the steps of a request. A request that has only one effect has none."""
+async def list_steps(request: Message, engine: PaymentEngine, proposed_after: int = 0) -> list[ProposalStep]:
+    """Return the steps of a request. A request that has only one effect has none.
+
+    A row that was declined up to the sequence number ``proposed_after`` is left, because it is tried again.
+    """
     match request:
         case RunBatchRequest():
-            return await list_batch_steps(request, engine)
+            return await list_batch_steps(request, engine, proposed_after)
         case ImportStatementRequest():
             return await list_import_steps(request, engine)
         case ResolveTransferRequest():

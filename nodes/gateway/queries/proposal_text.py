@@ -32,7 +32,7 @@ from nodes.core.kinds import FROM_BANK
 from nodes.core.ledger import counterparty_bank
 from nodes.core.mandates import format_mandate_id
 from nodes.core.models import Kind, Reason, Transaction
-from nodes.core.registry import NO_LIMITS, User
+from nodes.core.registry import NO_LIMITS, Task, User
 from nodes.core.roles import Role
 from nodes.core.short_references import short_reference
 from nodes.gateway.banks.connection import BankConnection, fan_out
@@ -53,9 +53,10 @@ from nodes.gateway.queries.batches import describe_batch
 from nodes.gateway.queries.lookup import find_window
 from nodes.gateway.queries.mandates import find_grant
 from nodes.gateway.queries.people import load_people
-from nodes.gateway.queries.reversals import explain_decline, find_reversal, read_refundable
+from nodes.gateway.queries.reversals import explain_decline, find_reversal, read_available, read_refundable
 from nodes.gateway.queries.user_tasks import check_balances, load_subject, require_own_login
 from nodes.gateway.registry.idempotency import check_key
+from nodes.presentation import cautions
 from nodes.rpc.errors import FailedPrecondition, NotFound
 from nodes.wire.codec import hold_from_proto
 
@@ -131,6 +132,10 @@ async def describe_request(  # noqa: PLR0911, PLR0912 - one case for each type o
     raise FailedPrecondition("this request cannot be shown to a second approver: use the operator's certificate")
 
 
+def _warn(text: str, *, applies: bool = True) -> list[_Detail]:
+    return [(cautions.WARNING_LABEL, text)] if text and applies else []
+
+
 def _describe_account_change(request: ChangeAccountRequest) -> Description:
     change = parse_change(request)
     is_credit = change.kind in FROM_BANK
@@ -151,6 +156,7 @@ async def _describe_reversal(request: ReversePaymentRequest, engine: PaymentEngi
     # The remainder can only shrink while the proposal waits.
     amount = f"up to {money(rest_minor)}" if refund.is_remainder else money(refund.amount_minor)
     source, target = f"{refund.payer}@{refund.payer_bank}", f"{refund.payee}@{refund.payee_bank}"
+    available_minor = await read_available(engine, original)
     details = [
         ("Taken from", source),
         *await engine.query(partial(_describe_names, refund.payer)),
@@ -161,6 +167,7 @@ async def _describe_reversal(request: ReversePaymentRequest, engine: PaymentEngi
         ("Reference", short_reference(format_transaction_id(*original.key))),
         ("Paid", money(original.amount_minor)),
         ("Already refunded", money(original.amount_minor - rest_minor)),
+        ("Payee has", "An unknown balance" if available_minor is None else f"{money(available_minor)} available"),
         (
             "Effect",
             "The payee is not asked, and this cannot be undone. Both parties see the proposer and the reason.",
@@ -168,6 +175,8 @@ async def _describe_reversal(request: ReversePaymentRequest, engine: PaymentEngi
         ("Transaction", format_transaction_id(*refund.key)),
         ("Reason", refund.memo),
     ]
+    if available_minor is not None:
+        details += _warn(cautions.warn_of_shortfall(available_minor, rest_minor, original.currency))
     return Description(f"Reverse a payment: return {amount} from {source} to {target}", details)
 
 
@@ -395,6 +404,7 @@ async def _describe_replacement(request: SecureUserRequest, engine: PaymentEngin
         ("Status", "The user is locked out now. If you accept, the user is enabled again."),
         ("Effect", _ERASURE),
         _describe_link(request),
+        (cautions.ADVICE_LABEL, cautions.CHECK_WHO_ASKS),
         ("Reason", codec.parse_reason(request.reason)),
     ]
     return Description(f"Replace the login of {user.name}", details)
@@ -403,6 +413,8 @@ async def _describe_replacement(request: SecureUserRequest, engine: PaymentEngin
 async def _describe_offboarding(request: OffboardUserRequest, engine: PaymentEngine, currency: str) -> Description:
     name, amounts = codec.parse_name(request.name), codec.balances_from_proto(request.balances)
     await check_balances(request, engine)
+    user, use = await engine.query(partial(load_subject, request))
+    was_begun = bool(user.fingerprint and user.fingerprint.task is Task.OFFBOARD and not use.begun)
     effect = (
         "The accounts are closed, the user can no longer log in, and the name is erased. This cannot be undone."
         " If a balance changes before you accept, nothing happens."
@@ -415,7 +427,9 @@ async def _describe_offboarding(request: OffboardUserRequest, engine: PaymentEng
             for bank, minor in amounts.items()
         ),
         ("Effect", effect),
+        (cautions.ADVICE_LABEL, cautions.DO_NOT_PAY_YET),
         ("Reason", codec.parse_reason(request.reason)),
+        *_warn(cautions.EARLIER_DEPARTURE, applies=was_begun),
     ]
     total = format_money(sum(amounts.values()), currency)
     return Description(f"Let {name} leave, and withdraw {total}", details)
@@ -464,6 +478,7 @@ async def _describe_settlement(request: SettleWindowRequest, engine: PaymentEngi
         for debt in window.debts()
     ] or [("Debts", "None")]
     details.append(("Effect", "The debts are recorded as paid outside the cluster. This cannot be undone."))
+    details += _warn(cautions.RECOVERED_WINDOW, applies=window.is_recovered)
     return Description(f"Settle window {window.number}", [*details, ("Reference", request.reference)])
 
 
@@ -485,6 +500,7 @@ async def _describe_resolution(request: ResolveInDoubtRequest, engine: PaymentEn
         ("To", name_side(hold.credit_account)),
         ("Amount", amount),
         ("Effect", f"The transaction {effect} at every bank that takes part. This cannot be undone."),
+        (cautions.ADVICE_LABEL, cautions.advise_on_resolution(attempt.key[1])),
         ("Reason", request.reason),
     ]
     return Description(f"{verb} an in-doubt {hold.kind.name.lower()} of {amount}", details)

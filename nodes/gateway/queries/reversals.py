@@ -56,6 +56,14 @@ async def read_refundable(engine: PaymentEngine, original: Transaction) -> int:
     return refundable_minor(original, follow_ons.get(original.key))
 
 
+async def read_available(engine: PaymentEngine, original: Transaction) -> int | None:
+    """Return the available balance of a payment's payee in minor units, or None if the bank does not report it."""
+    with suppress(RpcError):
+        accounts, _ = await read_accounts(engine, original.payee, original.payee_bank)
+        return accounts[0].balances[0].available_minor
+    return None
+
+
 async def explain_decline(engine: PaymentEngine, original: Transaction, reason: Reason) -> str:
     """Tell an operator why a reversal of ``original`` was declined. Any amount in the text is the current one."""
     source, target = f"{original.payee}@{original.payee_bank}", f"{original.payer}@{original.payer_bank}"
@@ -64,9 +72,7 @@ async def explain_decline(engine: PaymentEngine, original: Transaction, reason: 
             return f"only {format_money(rest_minor, original.currency)} of the payment is left to refund"
         return "the payment has already been refunded in full"
     if reason is Reason.INSUFFICIENT_FUNDS:
-        available = "too little"
-        with suppress(RpcError):  # The decline is final, and must be reported even if the bank has failed since.
-            accounts, _ = await read_accounts(engine, original.payee, original.payee_bank)
-            available = format_money(accounts[0].balances[0].available_minor, original.currency)
+        available_minor = await read_available(engine, original)
+        available = "too little" if available_minor is None else format_money(available_minor, original.currency)
         return f"{source} has {available} available; reverse a smaller amount, or try again later"
     return _DECLINES.get(reason, reason.name.lower().replace("_", " ")).format(source=source, target=target)

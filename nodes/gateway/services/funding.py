@@ -1,15 +1,17 @@
 """The service with which operators preview and run a batch of deposits or withdrawals."""
 
+import asyncio
 from collections.abc import AsyncIterator, Sequence
 
 from interbank.v1 import funding_pb2 as pb
 from interbank.v1 import funding_pb2_grpc
 from nodes.core.funding import Progress
-from nodes.gateway.actions.funding import Funder
+from nodes.gateway.actions.funding import Funder, current_approval
 from nodes.gateway.actions.submitter import Submitter, actor_of
 from nodes.gateway.codecs.funding import add_rows, parse_batch, parse_run, results_to_proto
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.queries.batches import preview_batch
+from nodes.gateway.queries.batches import match_batch, preview_batch
+from nodes.gateway.queries.payouts import check_payout
 from nodes.gateway.queries.people import read_owner_names
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import invalid_fields
@@ -24,6 +26,7 @@ class FundingService(funding_pb2_grpc.FundingServiceServicer):
         self._engine = engine
         self._funder = Funder(engine, submitter, currency)
         self._currency = currency
+        self._payout_lock = asyncio.Lock()
 
     async def PreviewBatch(self, request: pb.PreviewBatchRequest, context: Context) -> pb.PreviewBatchResponse:
         """Compare a batch with the records and the balances."""
@@ -52,8 +55,15 @@ class FundingService(funding_pb2_grpc.FundingServiceServicer):
 
     async def RunBatch(self, request: pb.RunBatchRequest, context: Context) -> pb.RunBatchResponse:
         """Order the rows that have not been committed yet."""
-        batch = parse_run(request, self._currency)
-        await self._funder.run(batch, actor_of(current_caller(), request.actor))
+        batch, actor = parse_run(request, self._currency), actor_of(current_caller(), request.actor)
+        if batch.window:
+            async with self._payout_lock:  # The payouts of two windows can count the same takings.
+                await match_batch(self._engine, batch)
+                approval = current_approval.get()
+                await check_payout(self._engine, batch, approval.proposed_after if approval else None)
+                await self._funder.run(batch, actor)
+        else:
+            await self._funder.run(batch, actor)
         return pb.RunBatchResponse(results=await self._encode(batch.rows, request.batch.rows))
 
     async def _encode(

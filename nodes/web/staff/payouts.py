@@ -1,8 +1,8 @@
 """The page on which an operator pays out the stalls for a closed window, and the spreadsheet of those payouts.
 
 A payout is a withdrawal whose row ID names the window and the account, so it commits at most once, and the page
-keeps no state. A stall is owed its closing balance, less everything that has been withdrawn since, whether by hand
-or for another window. It is paid no more than is available. Whatever remains is in the next closing balance.
+keeps no state. The gateway refuses more than a stall is owed (`nodes.gateway.queries.payouts`), and the page
+offers no more than is available. Whatever remains is in the next closing balance.
 """
 
 import re
@@ -21,6 +21,7 @@ from interbank.feed import STATEMENT_TIMEOUT_S
 from interbank.v1 import funding_pb2 as pb
 from interbank.v1 import operator_pb2, proposal_pb2, settlement_pb2
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, TRANSACTION_KIND_WITHDRAWAL, Payment
+from nodes.core.funding import PAYOUT_REASON, payout_key, payout_row
 from nodes.core.short_references import short_reference
 from nodes.http_server.problems import to_problem
 from nodes.http_server.statements import RowPages, download_csv
@@ -33,8 +34,6 @@ from nodes.web.staff.state import CurrentStaffConsole, StaffConsole
 
 _COLUMNS = "name", "account", "amount", "currency", "reference", "window", "paid_out_at", "transaction_id"
 _SEARCH_PAGE_SIZE = 500
-_REASON = "Payout for window {}"
-_ANY_REASON = re.compile(_REASON.format("([0-9]+)"))
 
 router = APIRouter(prefix="/settlement/{number}/payouts")
 
@@ -58,7 +57,7 @@ class Payout:
 
     @property
     def is_paid(self) -> bool:
-        """Whether the payout has committed. A list can use its row ID, but an approver sees the reason."""
+        """Whether the payout has committed. A list of release 3.1.0 may have used its row ID, too."""
         payout = self.result.transaction_id, self.reason
         return not self.result.error and any((it.transaction_id, it.memo) == payout for it in self.withdrawals)
 
@@ -80,11 +79,10 @@ class Payout:
 
 
 def _to_batch(number: int, amounts_minor: Mapping[str, int]) -> pb.FundingBatch:
-    """Return the withdrawals of an amount from each account. The form of the row IDs must never change."""
-    batch = pb.FundingBatch(kind=TRANSACTION_KIND_WITHDRAWAL, key=f"payout-window-{number}")
+    """Return the withdrawals of an amount from each account."""
+    batch = pb.FundingBatch(kind=TRANSACTION_KIND_WITHDRAWAL, key=payout_key(number))
     for line, (account, amount_minor) in enumerate(amounts_minor.items(), 1):
-        row_id, reason = f"payout/{number}/{account}", _REASON.format(number)
-        batch.rows.add(line=line, account=account, amount_minor=amount_minor, reason=reason, row_id=row_id)
+        batch.rows.add(**payout_row(number, account, amount_minor, line)._asdict())
     return batch
 
 
@@ -121,7 +119,7 @@ async def _read_payouts(console: StaffConsole, session: Session, window: settlem
     # The cluster cannot withdraw from a bank that has left, or that keeps its own ledger.
     owed = {stall.account: stall for stall in stalls if not (stall.is_bank_retired or stall.has_own_ledger)}
     # A payout must stay in the spreadsheet even if its owner is no longer a stall.
-    reason = _REASON.format(window.number)
+    reason = PAYOUT_REASON.format(window.number)
     former = [account for account, found in withdrawals.items() if any(it.memo == reason for it in found)]
     if not (whole_balances := dict.fromkeys([*owed, *former], 0)):
         return []
@@ -142,14 +140,13 @@ async def _find_unfinished(console: StaffConsole, session: Session, number: int)
     query = proposal_pb2.ListProposalsRequest()
     listed = await session.call(console, lambda gateway: gateway.proposals.ListProposals, query)
     for proposal in listed.proposals:
-        windows = {int(found) for detail in proposal.details for found in _ANY_REASON.findall(detail.text)}
-        if windows and proposal.state in (
+        if proposal.payout_window and proposal.state in (
             proposal_pb2.PROPOSAL_STATE_WAITING,
             proposal_pb2.PROPOSAL_STATE_RUNNING,
         ):
             return proposal
         # An interrupted payout for this window has the same row IDs, so it is safe to propose the rest again.
-        if windows - {number} and proposal.can_finish:
+        if proposal.payout_window not in (0, number) and proposal.can_finish:
             return proposal
     return None
 
@@ -217,7 +214,7 @@ async def export_payouts(
     def to_row(payout: Payout) -> Row:
         result, currency, zone = payout.result, console.config.currency, ZoneInfo(console.config.time_zone)
         times = (it.decided_at for it in payout.withdrawals if it.transaction_id == result.transaction_id)
-        reference = f"{_REASON.format(number)} Ref {short_reference(result.transaction_id)}"
+        reference = f"{PAYOUT_REASON.format(number)} Ref {short_reference(result.transaction_id)}"
         cells = payout.name, payout.account, Amount(result.row.amount_minor, currency), currency, reference
         return *cells, number, next((at.ToDatetime(zone) for at in times), None), result.transaction_id
 

@@ -128,6 +128,7 @@ async def _run_batch(request: Request, console: Console, session: Session) -> Re
         return page(request, "top_ups_list.html.j2", 400, errors=errors)
     order = funding_pb2.RunBatchRequest(batch=funding_pb2.FundingBatch(kind=batch.kind, key=batch.key))
     order.batch.rows.extend(result.row for result in results if result.row.amount_minor)
+    order.whole_balance_accounts.extend(row.account for row in file.rows if not row.amount_minor)
     if is_done := form.get("previewed") == _digest(order):
         results = (await session.call(console, lambda gateway: gateway.funding.RunBatch, order, timeout_s)).results
     context: dict[str, object] = {

@@ -14,6 +14,8 @@ from interbank.errors import RETRY_ADVICE
 from interbank.names import payment_id_from_key
 from interbank.payment_files import file_payment_id
 from interbank.v1 import funding_pb2 as pb
+from interbank.v1.account_pb2 import ChangeAccountRequest
+from nodes.core.models import Kind
 from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.funding import FundingService
 from nodes.rpc import errors
@@ -67,6 +69,17 @@ class Operator:
 
     def change_account(self, request):
         return self._call(self._accounts.ChangeAccount, request)
+
+    def change_as_release_3_0(self, payment_id, kind, account, amount_minor=0):
+        """Order a single change under a derived ID, which only the commands of that release do."""
+        fields = {
+            "account": account,
+            "amount_minor": amount_minor,
+            "currency": "INR",
+            "memo": "why",
+            "actor": "eve",
+        }
+        self.change_account(ChangeAccountRequest(payment_id=payment_id, kind=kind, **fields))
 
     def preview_batch(self, parts):
         async def collect(*arguments):
@@ -166,7 +179,8 @@ def test_a_file_that_exceeds_a_request_is_checked_as_a_whole_and_paid_once(opera
 
 def test_a_freeze_under_the_id_of_a_row_does_not_block_the_batch(operator):
     taken = file_payment_id("alice@HDFC", f"DEPOSIT {payment_id_from_key('may')}", 0)
-    assert operator.invoke("freeze", "bob@HDFC", "--id", taken).exit_code == 0
+    assert operator.invoke("freeze", "bob@HDFC", "--id", taken).exit_code == 2
+    operator.change_as_release_3_0(taken, Kind.FREEZE, "bob@HDFC")
     for _ in range(2):
         assert (operator.run("alice@HDFC;1").exit_code, operator.gains()) == (0, [100, 0])
 
@@ -281,7 +295,7 @@ def test_a_declined_row_keeps_its_id_free_for_a_correction(operator):
 
 def test_a_batch_that_began_without_ids_resumes_with_them(operator):
     begun = file_payment_id("alice@HDFC", f"DEPOSIT {payment_id_from_key('may')}", 0)
-    assert operator.invoke("deposit", "alice@HDFC", "1", "--id", begun).exit_code == 0
+    operator.change_as_release_3_0(begun, Kind.DEPOSIT, "alice@HDFC", 100)
     for _ in range(2):
         result = operator.run("R1;alice@HDFC;1", "R2;alice@HDFC;1", "R3;bob@HDFC;3", **WITH_IDS, answer="n\n")
         assert "₹1.00 on line 2 is skipped" in result.stderr

@@ -42,7 +42,7 @@ async def test_a_batch_waits_for_approval_and_its_steps_show_what_a_repeat_compl
     proposal = await desk.propose("RunBatch", request)
     assert (await states(), hdfc.gains()) == ([LEFT] * 3, [0, 0])
     participant.ceiling_minor = participant.ledger.owed_minor + 100
-    assert await accept(proposal) != proposal_pb2.PROPOSAL_STATE_DONE
+    assert await accept(proposal) == proposal_pb2.PROPOSAL_STATE_DONE
     assert (await states(), hdfc.gains()) == ([DONE, DONE, DECLINED], [0, 10])
     participant.ceiling_minor = None
     assert await accept(await desk.propose("RunBatch", request)) == proposal_pb2.PROPOSAL_STATE_DONE

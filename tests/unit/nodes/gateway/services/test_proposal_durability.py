@@ -132,7 +132,7 @@ def test_only_a_resolution_can_never_be_finished():
 
 
 async def test_the_steps_are_read_anew_each_time(desk, monkeypatch):
-    async def list_steps(request, _):
+    async def list_steps(request, *_):
         is_done = await desk.transactions()
         return [pb.ProposalStep(account=request.account, state=pb.STEP_STATE_DONE if is_done else None)]
 

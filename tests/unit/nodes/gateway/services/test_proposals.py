@@ -353,6 +353,7 @@ EXAMPLES = {
             "batch.rows.amount_minor": 6,
             "batch.rows.reason": "another",
             "batch.rows.row_id": "r1",
+            "whole_balance_accounts": ["bob@HDFC"],
         },
     ),
     "AddUser": (
@@ -426,6 +427,15 @@ async def test_a_reversal_names_both_parties_to_the_approver_but_no_person_to_th
     expected = {"Alice Quillfeather", "Shop", short_reference(paid["original_id"])}
     assert expected <= {detail.text for detail in proposal.details}
     assert "Quillfeather" not in str(desk.gateway.audit.mock_calls)
+
+
+@pytest.mark.parametrize(("available_minor", "warnings"), [(0, 1), (10**9, 0)])
+async def test_the_approver_is_warned_if_the_payee_cannot_cover_a_reversal(desk, available_minor, warnings):
+    paid = await create_revocable(desk, "ReversePayment")
+    for connection in desk.gateway.engine.banks.connections.values():
+        connection.balances = [{"available_minor": available_minor}]
+    proposal = await desk.propose("ReversePayment", payment_id=str(uuid4()), memo="why", **paid)
+    assert sum(detail.is_warning for detail in proposal.details) == warnings
 
 
 def with_field(fields, path, value):

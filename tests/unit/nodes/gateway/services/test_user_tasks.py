@@ -320,6 +320,15 @@ async def test_money_that_arrives_after_the_withdrawal_needs_a_new_request(desk,
     assert await moved(desk, Kind.WITHDRAWAL) == [OPENING_MINOR] * 2
 
 
+async def test_the_approver_is_warned_of_a_departure_that_was_begun_before(desk, bank, monkeypatch):
+    interrupt(monkeypatch, UserTasks, "_close")
+    first = await approve(desk, "OffboardUser", LEAVE)
+    second = await desk.propose(
+        "OffboardUser", **LEAVE | {"idempotency_key": "new", "balances": [{"bank": "HDFC"}]}
+    )
+    assert [sum(detail.is_warning for detail in proposal.details) for proposal in (first, second)] == [0, 1]
+
+
 async def test_a_departure_does_not_begin_while_the_bank_is_down(desk, bank):
     await desk.require(second_approver=False)
     bank.error = ConnectionError()

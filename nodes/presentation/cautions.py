@@ -1,0 +1,57 @@
+"""The warnings and the advice that an operator's form shows, and that the form's proposal repeats to the approver.
+
+A form takes its text from here, so that the two operators always read the same words. The warnings about a list
+come from `nodes.core.funding.Batch`.
+"""
+
+from interbank.money import format_money
+from nodes.core.bank_transfers import State
+
+WARNING_LABEL = "Warning"
+"""The label of a proposal's details that are warnings."""
+ADVICE_LABEL = "Take care"
+"""The label of the advice that accompanies every proposal of its kind."""
+
+CHECK_WHO_ASKS = "Check who is asking. Whoever receives the new activation link can spend this member's money."
+DO_NOT_PAY_YET = "Do not pay out anything yet. The member's page shows the amount once it has been withdrawn."
+EARLIER_DEPARTURE = (
+    "This member's departure was begun before. Settle any withdrawal on the member's page before you continue,"
+    " because that page will then show only what this departure withdraws."
+)
+RECOVERED_WINDOW = (
+    "This window replaces the windows that were lost with the gateway's database. It contains only the amounts"
+    " that they settled."
+)
+
+
+def warn_of_shortfall(available_minor: int, refundable_minor: int, currency: str) -> str:
+    """Return a warning if a payee cannot return all that is left of a payment, and otherwise an empty string."""
+    if available_minor >= refundable_minor:
+        return ""
+    return (
+        f"The payee cannot cover the whole {format_money(refundable_minor, currency)}. Reverse at most the"
+        f" {format_money(available_minor, currency)} that is available, or wait."
+    )
+
+
+def warn_of_transfer(state: int, is_credit: bool) -> str:
+    """Return what to check before resolving a bank transfer in this `State`, which may be nothing."""
+    if state == State.POSSIBLE_DUPLICATE:
+        return "Look in your online banking, and credit it only if the money has really arrived twice."
+    if state == State.REVERSAL and is_credit:
+        return (
+            "The real bank has returned money that you had sent, such as a payout. Send it again, or deposit it"
+            " back into its owner's account. Then dismiss this reversal."
+        )
+    if state == State.REVERSAL:
+        return (
+            "The real bank has taken back an earlier credit. If the unmatched list has that credit, dismiss both,"
+            " and withdraw nothing. Otherwise, if a member was credited for it, withdraw the amount from the"
+            " member's account, and then dismiss this reversal."
+        )
+    return "Credit it only if the reversal belongs to another transfer." if state == State.REVERSED else ""
+
+
+def advise_on_resolution(initiator: str) -> str:
+    """Return what to do before committing or aborting a transaction that is in doubt."""
+    return f"First ask whether {initiator.lstrip('@')} was told a different outcome."
