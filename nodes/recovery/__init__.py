@@ -15,6 +15,7 @@ replaces. Start reading at `roll_forward`:
     rules          derives the gateway's records from the banks' records, without any I/O
     point_in_time  goes back to an earlier time, keeping only the access that existed both then and at the end
     access         ends the sessions, proposals and activation links
+    bank_transfers keeps the recorded bank transfers in step with the deposits
     truncation     records that outcomes may have been lost, so that webhook endpoints are told
     old_endpoints  takes the webhook endpoints of release 2.0 from a backup
     in_place       recovers a deployed gateway on its own volumes

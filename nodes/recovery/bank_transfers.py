@@ -1,18 +1,49 @@
-"""Keeps the list of unmatched transfers in step with the deposits that a recovery has kept."""
+"""Keeps the recorded bank transfers in step with the deposits that a recovery has kept.
+
+A transfer's record has no time, and no hash chain covers it. After a step back, only two things therefore show
+that a transfer was recorded in time: a backup from before the chosen moment, and a decision on its deposit. All
+other records are dropped, because a thief may have forged or dismissed them. Uploading the statements again brings
+the real transfers back, and credits none of them twice, because a transfer's ID is the key of its deposit.
+"""
 
 from msgspec.structs import replace
 
-from nodes.core.bank_transfers import State, state_of
+from nodes.core.bank_transfers import BankTransfer, State, state_of
+from nodes.core.models import Decision
 from nodes.gateway.queries.funding import load_outcomes
-from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import BANK_TRANSFER, save_bank_transfers
 from nodes.storage.interface import GatewayStore
 
 
-async def copy_bank_transfers(store: GatewayStore, latest: GatewayStore) -> None:
-    """Give ``store`` all transfers of ``latest``, because the real bank does not go back in time."""
+async def take_bank_transfers_back(store: GatewayStore, latest: GatewayStore) -> list[BankTransfer]:
+    """Add the transfers of ``latest`` whose deposits were decided in ``store``, which has the backup's transfers.
+
+    Without its record, a credited transfer would be credited again from an export that describes it differently.
+    Returns the transfers that are dismissed only in ``latest``.
+    """
+    undismissed = []
     async for change in latest.tables.snapshot([BANK_TRANSFER]):
-        await store.commit(GatewayChanges(rows=[change]))
+        outcomes, kept = await load_outcomes(store, [transfer.row_id for transfer in change.rows]), []
+        for now in change.rows:
+            then = await store.tables.bank_transfers.load(now.id)
+            if now.is_dismissed and not (then and then.is_dismissed):
+                undismissed.append(now)
+            if (outcome := outcomes.get(now.row_id)) and (row := _take_back(then, now, outcome)) != then:
+                kept.append(row)
+        if kept:
+            await store.commit(save_bank_transfers(kept))
+    await reopen_bank_transfers(store)
+    return undismissed
+
+
+def _take_back(then: BankTransfer | None, now: BankTransfer, outcome: Decision) -> BankTransfer:
+    # The ID is a hash of what describes the transfer, so a thief can have changed only the marks.
+    kept = then or replace(now, is_reversed=False, is_dismissed=False)
+    if outcome.is_committed:
+        return kept.close()
+    # The money of a declined transfer may really have been sent back, so no upload may credit it unasked.
+    is_doubtful = (now.is_dismissed or now.is_reversed) and not (kept.is_dismissed or kept.is_reversed)
+    return replace(kept, is_possible_duplicate=True) if is_doubtful else kept
 
 
 async def reopen_bank_transfers(store: GatewayStore) -> None:

@@ -2,7 +2,8 @@
 
 The result is a backup from before that time, plus the chained records up to that time from the *latest* database.
 Access then follows the rule in `nodes.core.step_back`, which this module applies to the users and the settings,
-and to what no user's record contains: mandates, authorizations, freezes, display names and webhook endpoints.
+and to what no user's record contains: mandates, authorizations and freezes. `TABLE_RULES` says how each table of
+the database goes back.
 
 The commit log is not changed, so until the gateway starts, a plain recovery brings the later history back.
 
@@ -11,12 +12,15 @@ Source: PostgreSQL manual, Continuous Archiving and Point-in-Time Recovery.
 
 import asyncio
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from datetime import UTC, datetime
+from enum import Enum, auto
+from typing import Any, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from interbank.money import format_money
 from interbank.v1.webhook_pb2 import Grant
 from nodes.common.local_time import format_with_offset
 from nodes.common.progress import Progress
@@ -25,7 +29,7 @@ from nodes.core.hash_chain import ChainHead, HashChain
 from nodes.core.kinds import CUSTOMER_TRANSFERS, FOLLOW_ONS, GATEWAY_ONLY, MANDATE_ENDINGS, STATUS_CHANGES
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, new_gateway_id
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import RECORDS_PAGE, LogPosition
+from nodes.core.records import RECORDS_PAGE, LogPosition, RegisteredFile
 from nodes.core.registry import DeclaredUser, RegistryChange, User, declaration_of, digest_password, lock, stamp
 from nodes.core.replay import RecoveryError
 from nodes.core.roles import Role
@@ -36,7 +40,7 @@ from nodes.gateway.batch import begin_epoch
 from nodes.gateway.services.retirement import find_obligations
 from nodes.gateway.services.webhooks import explain_ended_grant
 from nodes.recovery.access import end_sessions, page_users
-from nodes.recovery.bank_transfers import copy_bank_transfers, reopen_bank_transfers
+from nodes.recovery.bank_transfers import take_bank_transfers_back
 from nodes.recovery.gateway import (
     WENT_BACK_NOTE,
     GatewayRecovery,
@@ -48,19 +52,24 @@ from nodes.recovery.manifest import Backup
 from nodes.recovery.replay import next_timeline, raise_epoch
 from nodes.recovery.truncation import record_truncation
 from nodes.storage.copy import current_totals
-from nodes.storage.gateway_changes import GatewayChanges
-from nodes.storage.gateway_tables import WEBHOOK_ENDPOINT, with_serial
+from nodes.storage.gateway_changes import GatewayChanges, RowChange
+from nodes.storage.gateway_tables import (
+    BANK_TRANSFER,
+    PROPOSAL,
+    RECENT_COMMIT,
+    TRUNCATION,
+    WEBHOOK_ENDPOINT,
+    with_serial,
+)
 from nodes.storage.interface import Database, GatewayStore
 from nodes.storage.registry_change import store_registry_change
-from nodes.storage.registry_tables import DISPLAY_NAME, RegistryWrites
+from nodes.storage.registry_tables import DISPLAY_NAME, PasswordRow, RegistryWrites
 
 END_OF_BACKUP = -1
 """The target of a step back to the last record of the newest backup, in place of a time."""
 
 _ENDINGS = (GATEWAY_ONLY & FOLLOW_ONS) | MANDATE_ENDINGS | {Kind.VOID}
 """The kinds that withdraw somebody's right to be paid. An authorization that has expired will expire again."""
-_USER_TABLES = "password", DISPLAY_NAME, "registered_file", WEBHOOK_ENDPOINT
-"""The unchained tables that cannot be derived from the hash chain. Each of their rows belongs to a user."""
 
 
 class StepBack(Struct, kw_only=True):
@@ -92,6 +101,10 @@ class StepBack(Struct, kw_only=True):
     """The Unix time at which the discarded history ends, if it may have lost later withdrawals."""
     has_other_settings: bool = False
     """Whether the settings from cluster.yaml differed between the two times."""
+    transfers_known_until_us: int | None = None
+    """The Unix time after which recorded bank transfers may be forgotten, or 0 if all of them may be."""
+    undismissed: list[str] = []
+    """The amount and the booking date of each bank transfer whose dismissal is undone."""
 
     def note(self, repair: Repair, name: str) -> None:
         """Add a user or an account to ``repairs``."""
@@ -110,9 +123,10 @@ def format_time(at_us: int) -> str:
 async def choose_backup(latest: GatewayStore, backups: Sequence[Backup], to_us: int) -> Backup:
     """Return the first of ``backups`` that ``latest`` continues and that contains no record after ``to_us``.
 
-    Raises `RecoveryError` if ``to_us`` is outside the kept history.
+    A backup that was written after ``to_us`` is the last choice, because its unchained tables may contain later
+    changes. Raises `RecoveryError` if ``to_us`` is outside the kept history.
     """
-    ends_at_us, oldest_us = await read_time(latest, await latest.chain_head()), None
+    ends_at_us, oldest_us, usable = await read_time(latest, await latest.chain_head()), None, []
     if to_us > ends_at_us:
         raise RecoveryError(
             f"nothing was changed, because the history ends at {format_time(ends_at_us)}, and not after"
@@ -122,7 +136,9 @@ async def choose_backup(latest: GatewayStore, backups: Sequence[Backup], to_us: 
         if await latest.tables.has_entry(head := backup.manifest.heads[GATEWAY]):
             oldest_us = await read_time(latest, head)
             if to_us == END_OF_BACKUP or oldest_us <= to_us:
-                return backup
+                usable.append(backup)
+    if usable:
+        return next((backup for backup in usable if backup.manifest.created_at_us <= to_us), usable[0])
     choice = "omit --to to recover the whole history"
     if oldest_us is not None and oldest_us + 999_999 <= ends_at_us:
         choice = f"choose a time from {format_time(oldest_us + 999_999)} to {format_time(ends_at_us)}"
@@ -161,9 +177,14 @@ async def copy_until(store: GatewayStore, latest: GatewayStore, end: ChainHead, 
 
 
 async def step_back(
-    store: GatewayStore, latest: GatewayStore, banks: Sequence[str], at_us: int, order: GatewayRecovery
+    store: GatewayStore,
+    latest: GatewayStore,
+    banks: Sequence[str],
+    backup: Backup,
+    to_us: int,
+    order: GatewayRecovery,
 ) -> StepBack:
-    """Turn ``store``, which ends at the time ``at_us``, into a new timeline. Raises `RecoveryError`."""
+    """Turn ``store``, which continues ``backup`` up to ``to_us``, into a new timeline. Raises `RecoveryError`."""
     end, position = await store.chain_head(), await latest.tables.position()
     result = StepBack(ends_at_us=await read_time(store, end))
     closed = {window.number for window in await store.windows()}
@@ -173,16 +194,17 @@ async def step_back(
         elif window.entry > end.number:
             result.unsettled_windows.append(window.number)
     await raise_epoch(store, position.epoch)
-    await copy_bank_transfers(store, latest)
-    await reopen_bank_transfers(store)
     await record_gateway(store, order, dict.fromkeys(banks, position.head))
     blocked = await _repeat_withdrawals(store, latest, end.last_sequence, result)
     await _take_users_back(store, latest, blocked, order, result)
-    await _copy_user_tables(store, latest, at_us, result)
     await _take_settings_back(store, latest, banks, order.actor, result)
+    saved_at_us = backup.manifest.created_at_us
+    at_us = saved_at_us if to_us == END_OF_BACKUP else to_us
+    for table, rule in TABLE_RULES.items():
+        if not isinstance(rule, Source):
+            await rule(_Histories(store, latest, at_us, saved_at_us, order, result), table)
     await end_sessions(store, order.actor)
     result.repairs = {repair: sorted({*result.repairs[repair]}) for repair in Repair if repair in result.repairs}
-    await record_truncation(store, latest, order.ordered_at_us, result.ends_at_us)
     note = RegistryWrites(notes={WENT_BACK_NOTE: str((await store.tables.position()).epoch)})
     timeline = next_timeline(order.heads, position, goes_back=True)
     await store.commit(with_serial(GatewayChanges(registry=note), timeline, 0))
@@ -339,29 +361,115 @@ def _explain_lock(then: User | None, now: User) -> str:
     return "a later account was frozen or closed" if is_same_role else "given another role later"
 
 
-async def _copy_user_tables(store: GatewayStore, latest: GatewayStore, at_us: int, result: StepBack) -> None:
-    # These tables keep no earlier versions, so a row that has changed since ``at_us`` is lost in both versions.
-    saved = {endpoint.id: endpoint for endpoint in await store.tables.endpoints.read_rows()}
-    async for change in latest.tables.snapshot(_USER_TABLES):
-        users = await store.registry.load_users({row.user for row in change.rows})
-        rows = [row for row in change.rows if row.user in users or not row.user]  # such as the end of an import
-        if change.table == "password":
-            rows = [
-                row
-                for row in rows
-                if digest_password(row.password.password_hash) == users[row.user].password_digest
-            ]
-        elif change.table == DISPLAY_NAME:
-            rows = list(
-                _erase_later_names([_erase_later_contact(row, at_us, result) for row in rows], at_us, result)
-            )
-        elif change.table == WEBHOOK_ENDPOINT:
-            rows = [
-                _take_endpoint_back(row, saved.get(row.id), users.get(row.user), at_us, result) for row in rows
-            ]
-        else:
-            rows = [row for row in rows if row.registered_at_us <= at_us]
-        await store.commit(GatewayChanges(rows=[replace(change, rows=rows)]))
+# -- tables ---------------------------------------------------------------------
+
+
+class _Histories(NamedTuple):
+    """``store`` began as a backup that was written at ``saved_at_us``, and goes back to ``at_us``."""
+
+    store: GatewayStore
+    latest: GatewayStore
+    at_us: int
+    saved_at_us: int
+    order: GatewayRecovery
+    result: StepBack
+
+
+async def _empty(back: _Histories, table: str) -> None:
+    await back.store.commit(GatewayChanges(rows=[RowChange(table, is_cleared=True)]))
+
+
+async def _copy_user_rows(back: _Histories, table: str, take_back: Callable[[Any, User], Any]) -> None:
+    """Replace a table with the latest rows of the remaining users, as ``take_back`` changes or rejects them.
+
+    These tables keep no earlier versions, so a row that has changed since ``at_us`` is lost in both versions.
+    """
+    async for change in back.latest.tables.snapshot([table]):
+        users = await back.store.registry.load_users({row.user for row in change.rows})
+        rows = [take_back(row, users[row.user]) for row in change.rows if row.user in users]
+        rows += [row for row in change.rows if not row.user]  # such as the end of an import
+        await back.store.commit(GatewayChanges(rows=[replace(change, rows=[*filter(None, rows)])]))
+
+
+async def _take_passwords_back(back: _Histories, table: str) -> None:
+    def if_current(row: PasswordRow, user: User) -> PasswordRow | None:
+        return row if digest_password(row.password.password_hash) == user.password_digest else None
+
+    await _copy_user_rows(back, table, if_current)
+
+
+async def _take_files_back(back: _Histories, table: str) -> None:
+    def if_earlier(row: RegisteredFile, _: User) -> RegisteredFile | None:
+        return row if row.registered_at_us <= back.at_us else None
+
+    await _copy_user_rows(back, table, if_earlier)
+
+
+async def _take_names_back(back: _Histories, table: str) -> None:
+    def erase_later(row: DisplayName, _: User) -> DisplayName | None:
+        return _erase_later_name(_erase_later_contact(row, back.at_us, back.result), back.at_us, back.result)
+
+    await _copy_user_rows(back, table, erase_later)
+
+
+async def _take_endpoints_back(back: _Histories, table: str) -> None:
+    saved = {endpoint.id: endpoint for endpoint in await back.store.tables.endpoints.read_rows()}
+    await _copy_user_rows(
+        back, table, lambda row, user: _take_endpoint_back(row, saved.get(row.id), user, back.at_us, back.result)
+    )
+
+
+async def _take_transfers_back(back: _Histories, table: str) -> None:
+    is_saved_in_time = back.saved_at_us <= back.at_us
+    if not is_saved_in_time:
+        await _empty(back, table)
+    undismissed = await take_bank_transfers_back(back.store, back.latest)
+    back.result.undismissed = [
+        f"{format_money(transfer.amount_minor, transfer.currency)} of {transfer.booking_date}"
+        for transfer in sorted(undismissed, key=lambda transfer: transfer.booking_date, reverse=True)
+        if not transfer.is_foreign  # It can never be credited, and its currency may be a thief's invention.
+    ]
+    if await back.latest.tables.bank_transfers.read_rows(0, 1):
+        back.result.transfers_known_until_us = back.saved_at_us if is_saved_in_time else 0
+
+
+async def _add_truncation(back: _Histories, _: str) -> None:
+    await record_truncation(back.store, back.latest, back.order.ordered_at_us, back.result.ends_at_us)
+
+
+class Source(Enum):
+    """Where the rows of a table come from, if going back needs no code for that table."""
+
+    CHAIN = auto()
+    """The hash chain covers the rows, and `copy_until` copies them up to the chosen time."""
+    DERIVED = auto()
+    """The store computes the rows from the chained records as it writes them."""
+    BACKUP = auto()
+    """The rows are the backup's, if it has any, or the new database's own. They must allow nothing."""
+
+
+TABLE_RULES: Mapping[str, Source | Callable[[_Histories, str], Awaitable[None]]] = {
+    **dict.fromkeys(("decision", "chain_entry", "peer_checkpoint", "recovery", "resolution"), Source.CHAIN),
+    **dict.fromkeys(("settlement_window", "registry_change", "user_record"), Source.CHAIN),
+    **dict.fromkeys(("counters", "totals", "open_authorization", "user_account", "user_identity"), Source.DERIVED),
+    **dict.fromkeys(("history", "history_progress", "turnover", "turnover_progress"), Source.DERIVED),
+    **dict.fromkeys(("search_index", "ended_request"), Source.DERIVED),
+    # The epoch is then raised above the latest one, and the banks register their addresses again.
+    **dict.fromkeys(("epoch", "bank", "contradiction", "search_secret", RECENT_COMMIT), Source.BACKUP),
+    **dict.fromkeys(("node", "lease"), Source.BACKUP),  # Only PostgreSQL has these tables.
+    # The notes include the secrets of the login providers, which the next start takes from cluster.yaml again.
+    **dict.fromkeys(("session", PROPOSAL, "registry_note", "credential_version"), _empty),
+    "password": _take_passwords_back,
+    "registered_file": _take_files_back,
+    DISPLAY_NAME: _take_names_back,
+    WEBHOOK_ENDPOINT: _take_endpoints_back,
+    BANK_TRANSFER: _take_transfers_back,
+    TRUNCATION: _add_truncation,  # Only a recovery writes this table, so all of its rows are kept.
+}
+"""How each table of the gateway goes back. The functions run after the last decision and the users are written.
+
+tests/unit/nodes/recovery/test_table_rules.py fails if a table is missing, or if a later row survives in it.
+"""
 
 
 def _erase_later_contact(row: DisplayName, at_us: int, result: StepBack) -> DisplayName:
@@ -372,20 +480,20 @@ def _erase_later_contact(row: DisplayName, at_us: int, result: StepBack) -> Disp
     return replace(row, contact="", contact_set_at_us=0) if row.contact else row
 
 
-def _erase_later_names(rows: Iterable[DisplayName], at_us: int, result: StepBack) -> Iterable[DisplayName]:
-    for row in rows:
-        if row.set_at_us <= at_us:
-            yield row
-        elif not (row.text and row.user in result.reserved):  # Without a row, users.json sets the name again.
-            result.note(Repair.DISPLAY_NAME, row.user)
-            yield replace(row, text="", set_at_us=row.set_at_us + 1)
+def _erase_later_name(row: DisplayName, at_us: int, result: StepBack) -> DisplayName | None:
+    if row.set_at_us <= at_us:
+        return row
+    if row.text and row.user in result.reserved:  # Without a row, users.json sets the name again.
+        return None
+    result.note(Repair.DISPLAY_NAME, row.user)
+    return replace(row, text="", set_at_us=row.set_at_us + 1)
 
 
 def _take_endpoint_back(
-    now: Endpoint, saved: Endpoint | None, user: User | None, at_us: int, result: StepBack
+    now: Endpoint, saved: Endpoint | None, user: User, at_us: int, result: StepBack
 ) -> Endpoint:
     """Delete an endpoint that was set up later. ``saved`` is the backup's version."""
-    if not (now.url and user):
+    if not now.url:
         return now
     grant = Grant.FromString(now.grant)
     # Before release 3.0.1, a grant had no time, so only the backup can show that an endpoint has not changed.

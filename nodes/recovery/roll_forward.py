@@ -57,7 +57,6 @@ from nodes.recovery.gateway import (
 )
 from nodes.recovery.manifest import Backup, BackupError
 from nodes.recovery.old_endpoints import recover_old_endpoints
-from nodes.recovery.point_in_time import END_OF_BACKUP
 from nodes.recovery.replay import Heads
 from nodes.recovery.rescue import Rescue
 from nodes.recovery.result import RecoveryResult, Unstarted, find_unstarted, remember
@@ -101,7 +100,7 @@ class RecoveryOrder(GatewayRecovery, frozen=True, kw_only=True):
     backup_traces: Sequence[Path] = ()
     """The files and directories that show that the cluster has written a backup."""
     to_us: int | None = None
-    """The Unix time to go back to, or `END_OF_BACKUP`."""
+    """The Unix time to go back to, or `point_in_time.END_OF_BACKUP`."""
     remote_banks: Mapping[str, Callable[[], AbstractContextManager[NodeClient]]] = {}
     """A function that connects to each bank that runs on another host."""
     moves: Mapping[str, Database] = {}
@@ -383,8 +382,9 @@ class _Attempt:
             async with await staged.open_gateway() as store:
                 with store.bulk_load():
                     await point_in_time.copy_until(store, latest, end, order)
-                at_us = backup.manifest.created_at_us if to_us == END_OF_BACKUP else to_us
-                self._result.step_back = await point_in_time.step_back(store, latest, self._banks, at_us, order)
+                self._result.step_back = await point_in_time.step_back(
+                    store, latest, self._banks, backup, to_us, order
+                )
                 repeated = await store.read_decisions(end.last_sequence, (await store.chain_head()).last_sequence)
         if (history := self._result.gateway) and (history.losses or not order.heads.are_in_place):
             self._result.step_back.known_until_us = history.ends_at_us

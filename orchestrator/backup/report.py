@@ -19,6 +19,10 @@ _REVOKE_AGAIN = (
     "Any access that was revoked after the last surviving record, such as a password, a passkey or an API key, is"
     " valid again. Revoke it again, and revoke any certificate before the start."
 )
+_UPLOAD_AGAIN = (
+    "Download the statements of those days from the real bank, in the same kind of export as before, and upload"
+    " them again. No transfer is credited twice."
+)
 _RENEW = "`cluster user import FILE --renew --links NEW_FILE` for the members in a file"
 _REPAIRS = {
     Repair.LOGIN: (
@@ -236,6 +240,7 @@ def _describe_step_back(back: StepBack) -> Iterator[str]:
         problem, remedy = _REPAIRS[repair]
         yield f"{problem}: {', '.join(names)}."
         yield f"  {remedy}."
+    yield from _describe_transfers(back)
     if back.unretired:
         yield f"warning: these banks were retired later, but return as members: {', '.join(back.unretired)}."
         yield "  If `cluster retire` has revoked a bank's certificate, run `cluster certs rotate BANK` first."
@@ -247,10 +252,23 @@ def _describe_step_back(back: StepBack) -> Iterator[str]:
         yield "  `cluster up` or `cluster apply --add-only` puts cluster.yaml into force, so check that file."
 
 
+def _describe_transfers(back: StepBack) -> Iterator[str]:
+    if (known_us := back.transfers_known_until_us) is not None:
+        since = f" since {format_time(known_us)}" if known_us else ""
+        yield f"The bank transfers that were recorded{since} are forgotten, unless their deposits are kept."
+        yield f"  {_UPLOAD_AGAIN}"
+    if back.undismissed:
+        yield f"These bank transfers are no longer dismissed: {_first_names(back.undismissed)}."
+        yield "  If staff have already sent one back or booked it by hand, it must not move money a second time."
+
+
 def _describe_history(history: GatewayRecoveryResult) -> Iterator[str]:
     yield _REVOKE_AGAIN
     if history.losses:
         yield "Tell the banks and merchants when the history ends. A payment that left no record is not listed."
+    if history.is_new_timeline:
+        yield "If members top up by bank transfer, the latest imports and dismissals may be lost."
+        yield f"  {_UPLOAD_AGAIN}"
     if history.committed:
         yield f"The banks' ledgers have added {pluralize(history.committed, 'later transaction')}."
     if names := history.without_password:

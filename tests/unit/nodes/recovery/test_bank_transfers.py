@@ -1,15 +1,18 @@
 """After a recovery, each recorded transfer has its deposit, was dismissed, or is in the unmatched list."""
 
 import shutil
+import time
+from contextlib import contextmanager
 
 import pytest
 from msgspec.structs import replace
 
 from interbank.blocking import run_without_loop
-from nodes.core.bank_transfers import Statement, StatementEntry, identify
+from nodes.core.bank_transfers import State, Statement, StatementEntry, identify, state_of
 from nodes.core.models import Kind
-from nodes.gateway.queries.funding import Series
+from nodes.gateway.queries.funding import Series, load_outcomes
 from nodes.storage.gateway_tables import save_bank_transfers
+from orchestrator.backup.report import describe_plan
 from tests.support.every_kind import order
 from tests.support.recovery import log_location, open_store
 from tests.support.recovery_site import original as original
@@ -20,30 +23,116 @@ pytestmark = pytest.mark.slow
 HOUR_US = 3600 * 1_000_000
 
 
-def record(nodes, amount_minor, *, is_credited=True, **fields):
-    entry = StatementEntry("2027-01-05", amount_minor, "INR")
-    [transfer] = identify(Statement("DE89370400440532013000", "SBI", "INR", [entry]), [])
+def transfer_of(amount_minor, recorded=(), *, bank_reference="", currency="INR"):
+    entry = StatementEntry("2027-01-05", amount_minor, currency, bank_reference=bank_reference)
+    return identify(Statement("DE89370400440532013000", "SBI", "INR", [entry]), recorded)[0]
+
+
+def record(nodes, amount_minor, *, is_credited=True, owner="bob", currency="INR", **fields):
+    transfer = transfer_of(amount_minor, currency=currency)
     if is_credited:
         payment_id = Series.of_row_id(transfer.row_id).first_id
-        nodes.submit(replace(order(Kind.DEPOSIT, "bob", amount_minor), payment_id=payment_id))
+        nodes.submit(replace(order(Kind.DEPOSIT, owner, amount_minor), payment_id=payment_id))
     run_without_loop(nodes.gateway.store.commit(save_bank_transfers([replace(transfer.close(), **fields)])))
 
 
-def read_open(site):
+def read_rows(site):
     with open_store(site.paths["gateway"]) as store:
-        return {
-            row.amount_minor: row.is_open for row in run_without_loop(store.tables.bank_transfers.read_rows(0, 9))
-        }
+        return run_without_loop(store.tables.bank_transfers.read_rows(0, 9))
 
 
-def test_a_step_back_lists_the_transfers_whose_deposits_it_discards(site):
+def read_open(site):
+    return {row.amount_minor: row.is_open for row in read_rows(site)}
+
+
+def state_on_upload(site, amount_minor, **export):
+    """Return what an upload makes of a transfer that has bob's reference."""
+    transfer = replace(transfer_of(amount_minor, read_rows(site), **export), account="bob@SBI")
+    with open_store(site.paths["gateway"]) as store:
+        return state_of(transfer, run_without_loop(load_outcomes(store, [transfer.row_id])).get(transfer.row_id))
+
+
+def go_back(site):
+    return site.recover(to_us=site.moment_us)
+
+
+@contextmanager
+def thief(site):
+    """Run the nodes after the moment to which `go_back` returns."""
+    site.moment_us = time.time_ns() // 1000
     with site.running() as nodes:
-        record(nodes, 1)
+        nodes.now_us = site.moment_us + HOUR_US
+        yield nodes
+
+
+def test_what_a_thief_has_forged_or_dismissed_does_not_survive_a_step_back(site):
+    with thief(site) as nodes:
+        record(nodes, 400)
+        for amount_minor, currency in (300, "INR"), (50, "INR"), (7, "ZZZ"):
+            record(nodes, amount_minor, is_credited=False, currency=currency, is_dismissed=True)
+    result = go_back(site)
+    assert read_rows(site) == []
+    assert (state_on_upload(site, 300), state_on_upload(site, 50)) == (State.MATCHED, State.MATCHED)
+    assert sorted(result.step_back.undismissed) == ["₹0.50 of 2027-01-05", "₹3.00 of 2027-01-05"]
+    assert any("upload" in line for line in describe_plan(result))
+
+
+def test_the_backups_transfers_go_back_to_their_earlier_state(site):
     with site.running() as nodes:
-        nodes.now_us = 2 * HOUR_US
-        record(nodes, 2), record(nodes, 3, is_credited=False, is_dismissed=True)
-    site.recover(to_us=HOUR_US)
-    assert read_open(site) == {1: False, 2: True, 3: False}
+        record(nodes, 1, is_credited=False, is_dismissed=True)
+        record(nodes, 2, is_credited=False, is_open=True), record(nodes, 3, is_credited=False, is_open=True)
+    site.back_up("second")
+    with thief(site) as nodes:
+        record(nodes, 2, is_credited=False, is_dismissed=True), record(nodes, 3, owner="alice")
+    go_back(site)
+    assert read_open(site) == {1: False, 2: True, 3: True}
+    assert [state_on_upload(site, amount) for amount in (1, 2, 3)] == [State.DISMISSED, *[State.MATCHED] * 2]
+
+
+def test_a_transfer_that_was_credited_after_the_backup_is_recognized_in_any_export(site):
+    with site.running() as nodes:
+        record(nodes, 1, owner="alice")
+    with thief(site) as nodes:
+        record(nodes, 1, is_credited=False, is_reversed=True), nodes.pay()
+    go_back(site)
+    assert [(row.is_open, row.is_reversed) for row in read_rows(site)] == [(False, False)]
+    assert state_on_upload(site, 1, bank_reference="another export") is State.CREDITED
+
+
+def test_a_declined_transfer_that_staff_may_have_sent_back_waits_for_them(site):
+    with site.running() as nodes:
+        payment_id = Series.of_row_id(transfer_of(1).row_id).first_id
+        deposit = replace(order(Kind.DEPOSIT, "bob", 1), payment_id=payment_id)
+        nodes.submit(deposit, unavailable=deposit.payee_bank)
+        record(nodes, 1, is_credited=False, is_dismissed=True)
+    with thief(site) as nodes:
+        nodes.pay()
+    go_back(site)
+    assert (read_open(site), state_on_upload(site, 1)) == ({1: True}, State.POSSIBLE_DUPLICATE)
+
+
+@pytest.mark.parametrize("has_earlier_backup", [True, False])
+def test_a_later_backup_does_not_bring_in_a_dismissal_that_left_no_chained_record(site, has_earlier_backup):
+    with site.running() as nodes:
+        record(nodes, 1), record(nodes, 2, is_credited=False, is_dismissed=True)
+    site.back_up("second") if has_earlier_backup else site.lose("backups")
+    with thief(site) as nodes:
+        record(nodes, 300, is_credited=False, is_dismissed=True)
+    site.back_up("third")
+    with site.running() as nodes:
+        nodes.now_us = site.moment_us + HOUR_US
+        nodes.pay()
+    go_back(site)
+    assert read_open(site) == ({1: False, 2: False} if has_earlier_backup else {1: False})
+
+
+def test_a_deposit_that_only_a_ledger_remembers_is_not_repeated_by_an_upload(site):
+    with site.running() as nodes:
+        record(nodes, 1, owner="alice")
+    site.suffer(gateway="lost"), site.lose("commit-log")
+    result = site.recover(accept_loss=True)
+    assert (read_rows(site), state_on_upload(site, 1)) == ([], State.CREDITED)
+    assert any("upload" in line for line in describe_plan(result))
 
 
 @pytest.mark.parametrize("has_backup", [False, True])
