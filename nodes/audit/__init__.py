@@ -6,7 +6,8 @@ nodes, `remote` reads them from a consistent snapshot, which each node serves th
 
 The audit does not trust any record. Each finding is labelled with the check that produced it:
 
-    file          The database's indexes, constraints and counters are intact (checked on stopped nodes only).
+    file          The database's indexes, constraints and counters are intact (checked on stopped nodes only),
+                  and the gateway's stored sums, from which statements are computed, match its decisions.
     chain         No record was changed, removed or inserted after it was written.
     checkpoint    No hash chain was truncated or rewritten: each chain matches the other nodes' checkpoints of it.
     double entry  Each account's balance matches its journal entries, and all balances sum to zero.

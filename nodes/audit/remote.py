@@ -40,10 +40,12 @@ from nodes.core.records import (
     LogPosition,
     Recovery,
     RegistryRecords,
+    SummaryPage,
 )
 from nodes.storage.copy import copy_node
 from nodes.storage.errors import DAMAGE_REMEDY, DamagedPage, NotInChain
 from nodes.storage.interface import Database
+from nodes.storage.summaries import TurnoverKey, page_summaries
 
 Page = TypeVar("Page")
 
@@ -108,21 +110,26 @@ def read_snapshot(
     Raises `interbank.ClientError` if the gateway fails in one of these ways, and `NotFound` if it has a bank that
     is not in ``banks``. A node whose whole history is read first verifies its file, which can raise `DamagedNode`.
     """
-    snapshot, nodes, absent = _read_states(gateway, banks, skipped, include_passwords)
-    for name, node in nodes.items():
-        with _noting_absence(name, absent):
-            if start := after and after.get(name):
-                node.start_after(start)
-            else:
-                node.verify_file()
     with TemporaryFile() as spool:
+        # The sums keep growing, so they are read first. The snapshot then has every decision that they include.
+        summaries = _spool(spool, () if after and GATEWAY in after else _fetch_summaries(gateway), SummaryPage)
+        snapshot, nodes, absent = _read_states(gateway, banks, skipped, include_passwords)
+        for name, node in nodes.items():
+            with _noting_absence(name, absent):
+                if start := after and after.get(name):
+                    node.start_after(start)
+                else:
+                    node.verify_file()
         with Progress("reading the nodes' records", sum(node.count for node in nodes.values())) as progress:
             records, ledgers = nodes[GATEWAY].gateway_records(spool, progress, snapshot.epoch), []
             for bank in (bank for bank in snapshot.banks if bank.bank not in absent):
                 with _noting_absence(bank.bank, absent):
                     ledgers.append(nodes[bank.bank].bank_records(spool, progress, has_outbox=bank.has_own_ledger))
         position = LogPosition(snapshot.timeline)
-        yield replace(records, absent=dict(sorted(absent.items())), position=position), ledgers
+        yield (
+            replace(records, absent=dict(sorted(absent.items())), position=position, summaries=summaries),
+            ledgers,
+        )
 
 
 def read_unlisted(gateway: NodeClient, banks: Mapping[str, NodeClient]) -> list[UnlistedAccount]:
@@ -198,6 +205,37 @@ def _read_states(
         if not has_expired:
             break
     return snapshot, nodes, absent
+
+
+def _fetch_summaries(gateway: NodeClient) -> Iterator[bytes]:
+    def fetch(after: TurnoverKey) -> SummaryPage:
+        # A gateway of release 3.1.0 or earlier sends its state instead, which reads as a page without sums.
+        response = gateway.read_state(pb.ReadSnapshotRequest(summaries_after=pb.TurnoverKey(**after._asdict())))
+        return _decode(GATEWAY, response.page, SummaryPage)
+
+    with Progress("reading the gateway's sums") as progress:
+        for page in page_summaries(fetch):
+            yield msgpack.encode(page)
+            progress.advance()
+
+
+def _spool(file: IO[bytes], pages: Iterable[bytes], kind: type[Page]) -> Callable[[], Iterator[Page]]:
+    """Append ``pages``, which must be readable, to ``file``. Return a function that yields them, decoded."""
+    extents = [(file.tell(), file.write(page)) for page in pages]
+
+    def read() -> Iterator[Page]:
+        for offset, length in extents:
+            file.seek(offset)  # Several iterations may be active at once.
+            yield msgpack.decode(file.read(length), type=kind)
+
+    return read
+
+
+def _decode(node: str, page: bytes, kind: type[Page]) -> Page:
+    try:
+        return msgpack.decode(page, type=kind)
+    except (DecodeError, UnicodeDecodeError, RecursionError, MemoryError) as error:
+        raise Internal(escape_unprintable(f"{node} sent unreadable records: {error}")) from error
 
 
 @contextmanager
@@ -346,14 +384,7 @@ class _RemoteReader:
     def _spool(self, file: IO[bytes], pages: Iterable[bytes], kind: type[Page]) -> Callable[[], Iterator[Page]]:
         """Append ``pages`` to ``file``. Return a function that yields those that are not empty, decoded."""
         # Decoding each page now reveals an unreadable bank while it can still be left out.
-        extents = [(file.tell(), file.write(page)) for page in pages if self._decode(page, kind)]
-
-        def read() -> Iterator[Page]:
-            for offset, length in extents:
-                file.seek(offset)  # Several iterations may be active at once.
-                yield self._decode(file.read(length), kind)
-
-        return read
+        return _spool(file, (page for page in pages if self._decode(page, kind)), kind)
 
     def _call(self, method: Callable[..., Page], *arguments: object) -> Page:
         if self._patience_s < 0 and self.name != GATEWAY:
@@ -364,10 +395,7 @@ class _RemoteReader:
         return response
 
     def _decode(self, page: bytes, kind: type[Page]) -> Page:
-        try:
-            return msgpack.decode(page, type=kind)
-        except (DecodeError, UnicodeDecodeError, RecursionError, MemoryError) as error:
-            raise Internal(escape_unprintable(f"{self.name} sent unreadable records: {error}")) from error
+        return _decode(self.name, page, kind)
 
 
 class _LedgerReader(_RemoteReader):

@@ -26,7 +26,7 @@ from nodes.core.display_names import DisplayName
 from nodes.core.heuristic import Resolution
 from nodes.core.ledger import Account, Hold
 from nodes.core.models import Contradiction, Decision, Record
-from nodes.core.records import CHAIN_PAGE, RECORDS_PAGE, Recovery, RegisteredFile
+from nodes.core.records import CHAIN_PAGE, RECORDS_PAGE, Recovery, RegisteredFile, SummaryPage
 from nodes.core.registry import RegistryChange, StoredPassword, UserRow
 from nodes.core.settlement import Window
 from nodes.core.validation import EPOCH_MAX
@@ -35,6 +35,7 @@ from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import Aborted, PermissionDenied, Unimplemented, invalid_fields
 from nodes.storage.errors import DamagedPage
 from nodes.storage.interface import BankStore, GatewayStore, Store
+from nodes.storage.summaries import TurnoverKey
 from nodes.telemetry.audit_log import AuditLog
 
 SNAPSHOTS_RETAINED = 3
@@ -160,6 +161,8 @@ class GatewayAuditService(_AuditService[GatewayStore]):
         """Return a page of the records other than decisions, in their current state and not as of the snapshot."""
         if request.verify_from:
             return await self._verify(request.verify_from)
+        if request.HasField("summaries_after"):
+            return await self._read_summaries(request.summaries_after)
         start, rows = min(request.start, EPOCH_MAX), slice(request.start, request.start + RECORDS_PAGE)
         first_window = request.start // RECORDS_PAGE * _WINDOWS_PAGE
         first_endpoint = start // RECORDS_PAGE * _ENDPOINTS_PAGE
@@ -194,6 +197,18 @@ class GatewayAuditService(_AuditService[GatewayStore]):
         has_more = RECORDS_PAGE in map(len, astuple(page)) or len(page.windows) == _WINDOWS_PAGE
         has_more |= len(page.webhook_endpoints) == _ENDPOINTS_PAGE
         return pb.ReadSnapshotResponse(page=encode(page), next_start=rows.stop if has_more else 0)
+
+    async def _read_summaries(self, after: pb.TurnoverKey) -> pb.ReadSnapshotResponse:
+        if "\0" in after.user + after.bank:  # PostgreSQL would reject the statement.
+            raise invalid_fields(("summaries_after", "must be the key of the previous page's last row"))
+
+        async def read(state: _NodeState[GatewayStore]) -> SummaryPage:
+            state.store.discard_cache()
+            return await state.store.tables.summaries(
+                TurnoverKey(after.day, after.user, after.bank, after.is_credit)
+            )
+
+        return pb.ReadSnapshotResponse(page=encode(await self._query(read)))
 
     async def ReadRecords(self, request: pb.ReadRecordsRequest, context: Context) -> pb.ReadRecordsResponse:
         """Return a page of decisions."""

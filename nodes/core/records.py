@@ -204,6 +204,23 @@ class RegisteredFile(Record, frozen=True):
     registered_at_us: int = 0
 
 
+TurnoverValues = tuple[int, str, str, int, int, int, int, int, int]
+"""The fields of a `nodes.storage.turnover.TurnoverRow`. The first four are its key."""
+
+
+class SummaryPage(Record, frozen=True):
+    """A page of the gateway's stored sums of its decisions (`nodes.storage.summaries`).
+
+    Each ``until`` is the sequence of the last decision that the sums included when the page was read.
+    """
+
+    turnover: Sequence[TurnoverValues] = ()
+    turnover_until: int = 0
+    totals_digest: bytes = b""
+    """Only the first page has the hash of the running totals."""
+    totals_until: int = 0
+
+
 class GatewayRecords(Struct, frozen=True):
     """The contents of the gateway's database."""
 
@@ -232,6 +249,8 @@ class GatewayRecords(Struct, frozen=True):
     It accepts up to `RECORDS_PAGE` payment IDs. It returns the decisions that have one of those IDs, and the
     committed decisions that refer to one of them.
     """
+    summaries: Callable[[], Iterable[SummaryPage]] = lambda: ()
+    """The stored sums of the decisions. There are no pages if only a part of the history was read."""
     absent: Mapping[str, str] = {}
     """Maps each bank whose ledger should have been read with these records, but was not, to the reason."""
 

@@ -25,12 +25,16 @@ MOVEMENT_KINDS = TRANSFERS - HIDDEN
 BUFFERED_MAX = 10_000
 """The number of decisions that fills a buffer. Summing as many again at start-up takes about 50 ms."""
 
-_BILLION = 10**9
+BILLION = 10**9
 """A sum can exceed 64 bits, so it is stored as its billions and its rest."""
 _PROGRESS = "(SELECT coalesce(max(sequence), 0) FROM turnover_progress)"
 _STORED = 'day, "user", bank, is_credit, count, billions, rest, first_sequence, last_sequence'
 
 READ_PROGRESS = f"SELECT {_PROGRESS}"
+READ_AFTER = f"""
+SELECT {_STORED} FROM turnover WHERE (day, "user", bank, is_credit) > ($1, $2, $3, $4)
+ORDER BY day, "user", bank, is_credit LIMIT $5
+"""  # noqa: S608
 ADD_TO_STORED = """
 ON CONFLICT (day, "user", bank, is_credit) DO UPDATE SET count = turnover.count + excluded.count,
 billions = turnover.billions + excluded.billions, rest = turnover.rest + excluded.rest,
@@ -116,7 +120,7 @@ class TurnoverBuffer:
             first, last = day.first_sequence, day.last_sequence
             for is_credit, accounts in enumerate((day.debits, day.credits)):
                 for (user, bank), amounts in accounts.items():
-                    billions, rest = divmod(sum(amounts), _BILLION)
+                    billions, rest = divmod(sum(amounts), BILLION)
                     rows.append(
                         TurnoverRow(number, user, bank, is_credit, len(amounts), billions, rest, first, last)
                     )
@@ -129,7 +133,7 @@ def _select_movements(condition: str) -> str:
     return " UNION ALL ".join(
         f"""
         SELECT decided_at_us / {DAY_US}, {party}, {party}_bank, {is_credit}, 1,
-            amount_minor / {_BILLION}, amount_minor % {_BILLION}, sequence, sequence
+            amount_minor / {BILLION}, amount_minor % {BILLION}, sequence, sequence
         FROM decision WHERE {condition.format(party=party)} AND outcome <> 3 AND kind IN {sql_list(MOVEMENT_KINDS)}
         """  # noqa: S608
         for is_credit, party in enumerate(("payer", "payee"))
@@ -186,21 +190,6 @@ def window_turnover_from_rows(rows: Sequence[Row]) -> list[tuple[str, Turnover]]
 def turnover_from_rows(rows: Iterable[Row]) -> list[Turnover]:
     """Convert the result of `turnover_query`."""
     return [
-        Turnover(day, bank, bool(is_credit), int(count), int(billions) * _BILLION + int(rest), first, last)
+        Turnover(day, bank, bool(is_credit), int(count), int(billions) * BILLION + int(rest), first, last)
         for day, bank, is_credit, count, billions, rest, first, last in rows
     ]
-
-
-COUNT_WRONG_TURNOVER = f"""
-SELECT count(*) FROM (
-    SELECT 1 FROM (
-        SELECT {_STORED}, -1 AS sign FROM turnover
-        UNION ALL SELECT *, 1 FROM ({_select_movements(f"sequence <= {_PROGRESS}")}) AS movements
-    ) AS either GROUP BY day, "user", bank, is_credit
-    HAVING sum(sign * count) <> 0 OR sum(sign * billions) * {_BILLION} + sum(sign * rest) <> 0
-        OR min(first_sequence) < min(first_sequence) FILTER (WHERE sign < 0)
-        OR max(last_sequence) > max(last_sequence) FILTER (WHERE sign < 0)
-    UNION ALL SELECT 1 WHERE {_PROGRESS} > (SELECT coalesce(max(sequence), 0) FROM decision)
-) AS wrong
-"""  # noqa: S608
-"""Counts the rows that are missing from the table or differ from the decisions. It reads all decisions."""

@@ -38,6 +38,7 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
     INCLUDE_PASSWORDS_FIELD_NUMBER: builtins.int
     VERIFY_FROM_FIELD_NUMBER: builtins.int
     CREATE_FIELD_NUMBER: builtins.int
+    SUMMARIES_AFTER_FIELD_NUMBER: builtins.int
     snapshot_number: builtins.int
     """The number of a snapshot that was created with `retain_state`. A bank retains its three most recent such
     snapshots. The gateway ignores this field.
@@ -57,6 +58,12 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
     caller chooses at random. A recovery uses this while no gateway runs. The call fails with `FAILED_PRECONDITION`
     if a gateway is connected to the bank. The gateway ignores this field.
     """
+    @property
+    def summaries_after(self) -> Global___TurnoverKey:
+        """If this is set, the gateway returns no state. Instead, `page` is a `nodes.core.records.SummaryPage` with the
+        sums from which statements are computed, beginning after this row. Banks ignore this field.
+        """
+
     def __init__(
         self,
         *,
@@ -65,10 +72,44 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
         include_passwords: builtins.bool = ...,
         verify_from: builtins.int = ...,
         create: builtins.bool = ...,
+        summaries_after: Global___TurnoverKey | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["create", b"create", "include_passwords", b"include_passwords", "snapshot_number", b"snapshot_number", "start", b"start", "verify_from", b"verify_from"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["summaries_after", b"summaries_after"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["create", b"create", "include_passwords", b"include_passwords", "snapshot_number", b"snapshot_number", "start", b"start", "summaries_after", b"summaries_after", "verify_from", b"verify_from"]) -> None: ...
 
 Global___ReadSnapshotRequest: typing_extensions.TypeAlias = ReadSnapshotRequest
+
+@typing.final
+class TurnoverKey(google.protobuf.message.Message):
+    """Identifies a row of the gateway's daily turnover. The rows are ordered by these fields."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    DAY_FIELD_NUMBER: builtins.int
+    USER_FIELD_NUMBER: builtins.int
+    BANK_FIELD_NUMBER: builtins.int
+    IS_CREDIT_FIELD_NUMBER: builtins.int
+    day: builtins.int
+    """The number of days since 1 January 1970, in UTC. For the first page, pass the lowest 64-bit number, and leave
+    the other fields empty.
+    """
+    user: builtins.str
+    """The owner of the account."""
+    bank: builtins.str
+    """The bank of the account."""
+    is_credit: builtins.int
+    """1 for the account's credits, and 0 for its debits."""
+    def __init__(
+        self,
+        *,
+        day: builtins.int = ...,
+        user: builtins.str = ...,
+        bank: builtins.str = ...,
+        is_credit: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "day", b"day", "is_credit", b"is_credit", "user", b"user"]) -> None: ...
+
+Global___TurnoverKey: typing_extensions.TypeAlias = TurnoverKey
 
 @typing.final
 class ReadSnapshotResponse(google.protobuf.message.Message):

@@ -19,7 +19,6 @@ from nodes.storage.search.writer import check_index
 from nodes.storage.sqlite.checksums import committed_frames, verify_pages, verify_wal
 from nodes.storage.sqlite.schema import Schema, check_schema
 from nodes.storage.sqlite.tables import read_search_tables
-from nodes.storage.turnover import COUNT_WRONG_TURNOVER, WRONG_TURNOVER
 
 _FULL_CHECK_PAGES_MAX = 3_000
 """A database of up to this many pages (12 MB, about 90,000 payments) is checked completely at start-up."""
@@ -129,8 +128,6 @@ def check_derived_tables(connection: apsw.Connection) -> list[str]:
         errors.append(f"the payment history index is missing {missing} rows and contains {wrong} incorrect rows")
     if connection.execute(COUNT_WRONG_DUE_ROWS).get:
         errors.append(WRONG_DUE_ROWS)
-    if connection.execute(COUNT_WRONG_TURNOVER).get:
-        errors.append(WRONG_TURNOVER)
     return errors
 
 

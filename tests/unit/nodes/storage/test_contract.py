@@ -6,6 +6,7 @@ To test another kind of store, add it to `KINDS`.
 import random
 from collections import defaultdict
 from contextlib import AsyncExitStack
+from datetime import UTC
 from functools import partial
 from zoneinfo import ZoneInfo
 
@@ -54,6 +55,8 @@ from nodes.storage.interface import Counters
 from nodes.storage.postgres import lease
 from nodes.storage.registry_change import erase_departed, erase_display_names, store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
+from nodes.storage.summaries import TurnoverKey
+from nodes.storage.summary_check import WRONG_TOTALS, check_summaries
 from nodes.storage.turnover import DAY_US
 from tests.support import checkout
 from tests.support.databases import alter
@@ -958,11 +961,66 @@ async def test_turnover_is_the_sum_of_the_decisions_after_every_commit_and_resta
         await assert_turnover(gateway.store, decisions[:count])
     await gateway.stop()
     with gateway.database.read_gateway() as records:
-        assert not records.file_errors
+        assert not [*records.file_errors, *check_summaries(records)]
     # These rows exist only if the table kept growing after the restarts.
     tamper(gateway.database, "UPDATE turnover SET rest = rest + 1 WHERE last_sequence > 80")
     with gateway.database.read_gateway() as records:
-        assert turnover.WRONG_TURNOVER in records.file_errors
+        assert turnover.WRONG_TURNOVER in check_summaries(records)[0]
+
+
+OLD_ROW = "WHERE day = 3 AND \"user\" = 'bob' AND is_credit = 1"
+WRONG_SUMS = [
+    *(f"UPDATE turnover SET {column} = {column} + 1 {OLD_ROW}" for column in ("count", "billions", "rest")),
+    f"UPDATE turnover SET day = 1 {OLD_ROW}",
+    f"UPDATE turnover SET \"user\" = 'eve' {OLD_ROW}",
+    f"UPDATE turnover SET bank = 'X' {OLD_ROW}",
+    f"UPDATE turnover SET is_credit = 2 {OLD_ROW}",
+    f"UPDATE turnover SET first_sequence = last_sequence + 1 {OLD_ROW}",
+    f"UPDATE turnover SET last_sequence = first_sequence - 1 {OLD_ROW}",
+    "UPDATE turnover SET rest = rest + 2 * is_credit * (2 * day - 5) WHERE day IN (2, 3)",  # The balance is right.
+    f"DELETE FROM turnover {OLD_ROW}",
+    "UPDATE turnover_progress SET sequence = 20",
+    "UPDATE turnover_progress SET sequence = 41",
+]
+
+
+@pytest.mark.parametrize("statement", WRONG_SUMS)
+async def test_any_change_to_an_old_days_turnover_is_found(gateway, monkeypatch, tamper, statement):
+    monkeypatch.setattr(turnover, "BUFFERED_MAX", 10)
+    monkeypatch.setattr("nodes.storage.summaries.RECORDS_PAGE", 3)
+    await commit_gateway(gateway.store, spread_over_days(40))
+    await gateway.stop()
+    with gateway.database.read_gateway() as records:
+        assert check_summaries(records) == []
+    tamper(gateway.database, statement)
+    with gateway.database.read_gateway() as records:
+        assert turnover.WRONG_TURNOVER in check_summaries(records)[0]
+
+
+async def test_turnover_that_grows_between_two_pages_is_not_wrong(gateway, monkeypatch):
+    monkeypatch.setattr(turnover, "BUFFERED_MAX", 10)
+    monkeypatch.setattr("nodes.storage.summaries.RECORDS_PAGE", 3)
+    decisions = spread_over_days(80)
+    await commit_gateway(gateway.store, decisions[:40])
+    pages = [await gateway.store.tables.summaries(TurnoverKey())]
+    await commit_gateway(gateway.store, decisions[40:])
+    while pages[-1].turnover:
+        pages.append(await gateway.store.tables.summaries(TurnoverKey(*pages[-1].turnover[-1][:4])))
+    await gateway.stop()
+    with gateway.database.read_gateway() as records:
+        assert check_summaries(replace(records, summaries=lambda: pages)) == []
+
+
+@pytest.mark.parametrize("field", ["flows", "net_debit", "reserved", "paid_in", "settled"])
+async def test_running_totals_that_were_edited_with_their_checksum_are_found(gateway, field):
+    await commit_gateway(gateway.store, decisions := spread_over_days(9))
+    (totals := Totals()).replay(decisions[:7], UTC)
+    for change, errors in ({}, []), ({field: {"X": {} if field in ("flows", "settled") else 5}}, [WRONG_TOTALS]):
+        await gateway.store.commit(GatewayChanges(totals=replace(totals, **change)))
+        await gateway.stop()
+        with gateway.database.read_gateway() as records:
+            assert check_summaries(records) == errors
+        await gateway.restart()
 
 
 async def test_a_copied_gateway_has_its_turnover(gateway, new_database, start, tamper, monkeypatch):
@@ -976,7 +1034,7 @@ async def test_a_copied_gateway_has_its_turnover(gateway, new_database, start, t
     await node.stop()
     tamper(node.database, "DELETE FROM turnover")
     with node.database.read_gateway() as records:
-        assert turnover.WRONG_TURNOVER in records.file_errors
+        assert turnover.WRONG_TURNOVER in check_summaries(records)[0]
 
 
 def chain_of(records):

@@ -72,6 +72,18 @@ def test_an_altered_old_decision_prevents_backups_and_is_a_warning_until_it_is_r
     assert warnings(folder) == []
 
 
+@pytest.mark.parametrize("option", ["full_audit", "from_scratch"])
+def test_wrong_turnover_is_a_warning_until_a_recovery_has_repaired_it(site, option):
+    schedule(site.folder)
+    alter(site.paths["gateway"], "INSERT INTO turnover VALUES (0, 'bob', 'HDFC', 1, 1, 0, 10000, 1, 1)")
+    with pytest.raises(take.BadRecords, match="bob@HDFC"):
+        back_up(site.folder, "weekly", **{option: True})
+    assert warnings(site.folder) == ["audit_failed"]
+    assert (site.recover().recovered, site.contents()) == (["gateway"], site.before)
+    back_up(site.folder, "repaired")
+    assert warnings(site.folder) == []
+
+
 def test_a_bank_with_an_altered_old_entry_stays_disputed_in_the_next_backup(folder, monday):
     change_first_amount(folder, "HDFC", 1)
     for day in "tuesday", "wednesday":
