@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import dropwhile
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from interbank.deadlines import scale_deadlines
 from interbank.money import parse_amount
 from nodes.common.errors import CommandError, ConfigError
+from nodes.common.files import atomic_write
 from nodes.common.local_time import set_zone
 from nodes.common.location import MANIFEST, Location
 from nodes.common.lock import cluster_lock, is_held
@@ -83,6 +84,7 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
             order,
             remote_banks={bank: partial(connect_bank, config, bank) for bank in config.remote_banks},
             moves={node: database_at(locations[node]) for node in former},
+            confirm=order.confirm if options.dry_run else partial(_confirm_and_hold, folder, order.confirm),
         )
         site = ClusterFolder(scratch.root / "earlier", folder.config_name)
         earlier = () if options.backup else download_earlier(folder, options, order, site)
@@ -100,6 +102,14 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
             result.notes = filled.notes
             folder.restoring.unlink(missing_ok=True)
     return result
+
+
+def _confirm_and_hold(
+    folder: ClusterFolder, confirm: Callable[[RecoveryResult], None], plan: RecoveryResult
+) -> None:
+    """Confirm a plan, and leave the start to the administrator, even if the recovery is then interrupted."""
+    confirm(plan)
+    atomic_write(folder.recovered, b"")
 
 
 def rehearse(folder: ClusterFolder, options: RecoveryOptions, parent: Path | None = None) -> RecoveryResult:

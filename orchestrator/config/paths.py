@@ -385,6 +385,11 @@ class ClusterFolder:
         return self.state / "restoring"
 
     @property
+    def recovered(self) -> Path:
+        """A marker file that keeps a service manager from starting a recovered cluster before `cluster up`."""
+        return self.state / "recovered"
+
+    @property
     def backup_history(self) -> Path:
         """The file that records the position and size of the recent backups."""
         return self.state / "backup-history.json"

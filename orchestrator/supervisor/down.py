@@ -43,7 +43,7 @@ _STATE = (
     r"|shipment\.lock|shipments\.json|restic-cache|download\.part|alerts\.json"
     rf"|control\.token|api|{_PROCESS}\.credentials"
     rf"|{_DROPPED}|shell_history|unfinished|shop\.sqlite(-\w+)?"
-    r"|restoring|restored|replaced|before-restore-\d+|configuration\.part|cluster-backup-\w+\.part"
+    r"|restoring|recovered|restored|replaced|before-restore-\d+|configuration\.part|cluster-backup-\w+\.part"
 )
 
 

@@ -95,7 +95,13 @@ def bring_up(
     status of the nodes, and whether this call started the daemon. Raises `CommandError` and `ConfigError`.
     """
     folder = config.folder
-    is_new = join_or_start(folder, lambda: prepare(config, _notify), timeout_s=timeout_s, lifeline_fd=lifeline_fd)
+
+    def get_plan() -> Plan:
+        plan = prepare(config, _notify)
+        folder.recovered.unlink(missing_ok=True)
+        return plan
+
+    is_new = join_or_start(folder, get_plan, timeout_s=timeout_s, lifeline_fd=lifeline_fd)
     if not is_new:
         _update_running_cluster(config, apply)
     try:
@@ -110,8 +116,18 @@ def bring_up(
 def run_in_foreground(
     config: ClusterConfig, timeout_s: float, on_event: EventListener, lifeline_fd: int | None
 ) -> bool:
-    """Run as the daemon, as `supervise` does. Waits at most ``timeout_s`` for an earlier daemon to exit."""
+    """Run as the daemon, as `supervise` does. Waits at most ``timeout_s`` for an earlier daemon to exit.
+
+    A service manager starts the cluster in this way, also at boot and after each failure. The start would make a
+    recovery final, so a recovered cluster is left to `bring_up`.
+    """
     with cluster_lock(config.folder.state):
+        if config.folder.recovered.exists():
+            _notify(
+                "The cluster was not started, because it has been recovered, and a start makes that final."
+                f" Run `cluster up` by hand, or delete {config.folder.recovered}, and then restart this service."
+            )
+            return False  # After an error, the service would keep restarting, and would stop that `cluster up`.
         if _is_up_after_transition(config.folder, timeout_s):
             raise CommandError("the cluster is already running in the background; run `cluster down` to stop it")
         plan = prepare(config, _notify)

@@ -102,6 +102,26 @@ def test_going_back_keeps_exactly_the_payments_up_to_that_time_and_lists_the_oth
     assert site.contents() == site.before
 
 
+@pytest.mark.usefixtures("paid")
+def test_only_a_recovery_that_changes_something_holds_the_start_back_even_if_it_is_interrupted(site):
+    site.recover(), site.recover(to_us=MOMENT_US, dry_run=True)
+    assert not site.folder.recovered.exists()
+    with site.killed_before("HDFC"):
+        site.recover(to_us=MOMENT_US)
+    assert site.folder.recovered.exists()
+
+
+@pytest.mark.usefixtures("paid")
+def test_the_guide_returns_to_the_former_timeline_if_the_new_log_has_not_caught_up(site):
+    site.recover(to_us=MOMENT_US), site.pay(), site.lose("state")
+    log = site.root / "commit-log/gateway"
+    newest = max(int(path.name.partition(".")[0]) for path in log.glob("*.log*"))
+    for path in (*log.glob(f"{newest}.log*"), log / "head", site.folder.logs / "commit-log.head"):
+        path.unlink()
+    site.recover(to_us=MOMENT_US)
+    assert site.contents() == site.before
+
+
 def test_a_step_back_is_undone_or_corrected_until_the_cluster_starts(site, paid):
     arguments = [f"--file={site.folder.config}", str(site.root / "backups/first"), "--yes", "-ojson"]
     assert json.loads(CliRunner().invoke(restore, arguments, catch_exceptions=False).stdout)["decisions"] == 4

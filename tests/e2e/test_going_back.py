@@ -1,0 +1,109 @@
+"""The administrator of a real installation undoes a thief's work, and repairs the figures of the statements."""
+
+import json
+import time
+from datetime import UTC, datetime
+from types import SimpleNamespace
+
+import pytest
+
+from interbank.v1 import bank_statement_pb2
+from nodes.core.top_up import reference_of
+from orchestrator.admin.client import connect_gateway
+from orchestrator.config.cluster_yaml import load_config
+from tests.support import camt
+from tests.support.databases import alter
+from tests.support.running_cluster import call
+from tests.support.timing import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(400)]
+
+INIT = "init", "--name=Campus Pay", "--currency=EUR", "--time-zone=UTC", "--bank=UNI", "--free-ports"
+
+
+@pytest.fixture(scope="module")
+def campus(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("campus")
+
+    def run(*arguments, expect=0):
+        done = call(folder, *map(str, arguments))
+        assert expect in (None, done.returncode), done.stdout + done.stderr
+        return done
+
+    def report(*arguments):
+        return json.loads(run(*arguments, "-o", "json", expect=None).stdout)
+
+    def up():
+        run("up")
+        wait_until((folder / "state/backup.job.json").exists, "the backup after the start has ended")
+
+    run(*INIT, f"--iban={camt.IBAN}", "--account-holder=Student Union")
+    try:
+        up()
+        run("user", "add", "anna", "--invite", "--account", "UNI")
+        yield SimpleNamespace(folder=folder, run=run, report=report, up=up)
+    finally:
+        call(folder, "down")
+
+
+def upload(campus, *amounts):
+    """Import a statement with a transfer from Anna for each amount, on a day of its own."""
+    text = camt.detail(reference_of("anna@UNI"))
+    entries = [
+        camt.entry(text, amount=f"{euros}.00", day=f"<Dt>2026-03-0{euros % 7 + 1}</Dt>") for euros in amounts
+    ]
+    (path := campus.folder / "statement.xml").write_bytes(camt.file_of(*entries))
+    campus.run("account", "deposit-statement", path, "--yes", expect=None)
+
+
+def balance_minor(campus):
+    [account] = campus.report("account", "ls", "--of", "anna")["accounts"]
+    return int(account["posted_minor"])
+
+
+def call_as_operator(campus, method, **fields):
+    """Make a call for which no command exists."""
+    request = getattr(bank_statement_pb2, f"{method}Request")(**fields)
+    with connect_gateway(load_config(campus.folder / "cluster.yaml")) as gateway:
+        return gateway._call(lambda: getattr(gateway._bank_statements, method), request)
+
+
+def test_going_back_forgets_a_thiefs_transfers_and_leaves_the_start_to_the_administrator(campus):
+    upload(campus, 21)
+    moment_s = int(time.time()) + 1
+    wait_until(lambda: time.time() > moment_s, "the moment has passed")
+    upload(campus, 400)
+    campus.run("account", "freeze", "anna@UNI", "--reason", "so that the next transfer is not credited")
+    upload(campus, 300)
+    [real] = call_as_operator(campus, "ListUnmatchedTransfers").transfers
+    call_as_operator(campus, "ResolveTransfer", id=real.id, reason="mischief", actor="thief")
+    campus.run("account", "unfreeze", "anna@UNI", "--reason", "done")
+    campus.run("down")
+
+    plan = campus.run("recover", "--to", f"{datetime.fromtimestamp(moment_s, UTC):%FT%TZ}", "--yes").stderr
+    assert "€300.00" in plan
+    # A unit restarts after any other exit code.
+    campus.run("up", "--foreground", "--signal-exit-code", "143", expect=0)
+    assert not (campus.folder / "state/control.sock").exists()
+    campus.up()
+    assert not (campus.folder / "state/recovered").exists()
+    assert not call_as_operator(campus, "ListUnmatchedTransfers").transfers
+    upload(campus, 21, 300)
+    assert balance_minor(campus) == 32100
+
+
+def test_the_weekly_check_finds_wrong_turnover_and_a_recovery_repairs_it(campus):
+    def warnings():
+        return [warning["code"] for warning in campus.report("status")["coded_warnings"]]
+
+    campus.run("down")
+    alter(
+        campus.folder / "state/gateway.db", "INSERT INTO turnover VALUES (9, 'anna', 'UNI', 1, 1, 0, 10000, 1, 1)"
+    )
+    campus.up()
+    assert "anna@UNI" in campus.run("backup", "--full-audit", expect=1).stderr
+    wait_until(lambda: "audit_failed" in warnings(), "the status warns")
+    campus.run("down")
+    assert campus.report("recover", "--yes")["recovered"] == ["gateway"]
+    campus.up()
+    wait_until(lambda: "audit_failed" not in warnings(), "the backup after the start has ended the warning")
