@@ -12,6 +12,7 @@ _ENCODING_NAME = re.compile(r"[\w.: -]{1,40}", re.ASCII)
 _SLOW_CODECS = ("punycode", "idna", "utf-7", "unicode-escape", "raw-unicode-escape")
 """Decoding them in chunks takes quadratic time."""
 _DECLARATION = re.compile(rb"""\s*<\?xml[^>]*?encoding\s*=\s*["']([\w.-]+)""")
+_XML_CODECS = re.compile(r"utf-8(-sig)?|utf-16(-[bl]e)?|ascii|iso8859-\d+|cp125\d")
 _WIDE_ENCODINGS = {
     b"\xff\xfe\0\0": "utf-32",
     b"\0\0\xfe\xff": "utf-32",
@@ -135,13 +136,16 @@ class LocalAmounts:
                 yield line, f"{problem}; write all amounts in the same format, with their decimals"
 
 
-def choose_encoding(content: bytes, stated: str, option: str) -> str:
+def choose_encoding(content: bytes, stated: str = "", option: str = "") -> str:
     """Return the name of the codec that decodes a CSV or XML file. Raises `EncodingError` if there is none.
 
     The encoding is taken from the file's byte order mark or XML declaration, and defaults to UTF-8. The ``stated``
     encoding is used only if that fails, because many HTTP clients send a default charset regardless of the
     content. ``option`` is the example that an error message gives for how to specify an encoding, such as
     ``--encoding windows-1252``.
+
+    An XML file must be in UTF-8, UTF-16, ISO 8859 or one of the code pages Windows-1250 to 1258, and must not
+    declare any other encoding.
     """
     own = _WIDE_ENCODINGS.get(content[:4], detect_encoding(content))
     # A declaration that can be read as ASCII is not in UTF-16, although .NET programs often claim so.
@@ -160,11 +164,22 @@ def choose_encoding(content: bytes, stated: str, option: str) -> str:
     elif b"\0" in content[:4] and own == "utf-8-sig":
         line = 1
     if line:
-        advice = "" if has_mark else f", or specify its encoding, as in {option}"
+        advice = "" if has_mark or not option else f", or specify its encoding, as in {option}"
         raise EncodingError(
             line, f"cannot be read as {own.removesuffix('-sig').upper()[:40]}; save it as UTF-8{advice}"
         )
+    with io.TextIOWrapper(io.BytesIO(content), own) as text:
+        start = text.read(_CHUNK_CHARACTERS).lstrip()
+    if declared or start.startswith("<"):
+        _require_xml_encoding(own)
+    if declared := _DECLARATION.match(start.encode()):
+        _require_xml_encoding(declared[1].decode())
     return own
+
+
+def _require_xml_encoding(name: str) -> None:
+    if not (_is_character_set(name) and _XML_CODECS.fullmatch(codecs.lookup(name).name)):
+        raise EncodingError(1, f"has the encoding {quote(name)}, which is not accepted for XML; save it as UTF-8")
 
 
 def _is_character_set(name: str) -> bool:

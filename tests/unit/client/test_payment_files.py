@@ -70,7 +70,7 @@ def test_a_pain001_is_read_from_a_path(version, tmp_path):
 
 
 ENCODINGS = pytest.mark.parametrize(
-    "encoding", ["utf-8-sig", "utf-16", "utf-16be", "utf-16le", "utf-32", "ISO-8859-1", "windows-1252"]
+    "encoding", ["utf-8-sig", "utf-16", "utf-16be", "utf-16le", "ISO-8859-1", "windows-1252"]
 )
 
 
@@ -204,6 +204,22 @@ def test_a_doctype_cannot_hide_behind_a_long_comment():
 @pytest.mark.parametrize("encoding", ["klingon", "punycode", "utf-7", "unicode_escape", "zlib"])
 def test_an_encoding_that_is_no_character_set_is_refused(encoding):
     assert "save it as UTF-8" in refusal(pain001().replace("UTF-8", encoding).replace("é", "e")).message
+
+
+@pytest.mark.parametrize(
+    ("declared", "actual", "stated"),
+    [
+        ("UTF-32", "utf-32", ""),
+        ("UTF-8", "utf-32be", "utf-32be"),
+        ("UTF-8", "cp037", "cp037"),
+        ("IBM037", "latin-1", ""),
+        ("UTF-7", "utf-8-sig", ""),
+        ("UTF-7", "utf-16", ""),
+    ],
+)
+def test_a_pain001_in_an_unusual_encoding_is_refused(declared, actual, stated):
+    with pytest.raises(InvalidFile, match="not accepted for XML"):
+        read_payment_file(pain001().replace("UTF-8", declared).encode(actual), encoding=stated)
 
 
 def test_size_payments_and_mistakes_are_capped(monkeypatch):
