@@ -30,7 +30,7 @@ from itertools import accumulate, count
 from msgspec import json
 from msgspec.structs import replace
 
-from nodes.core.funding import PASSING_REASONS
+from nodes.core.funding import PASSING_REASONS, account_of
 from nodes.core.models import Decision, Record
 from nodes.core.top_up import find_references
 
@@ -65,6 +65,12 @@ class StatementEntry(Record, frozen=True):
     bank_reference: str = ""
     text: str = ""
     counterparty: str = ""
+    is_return: bool = False
+
+    @property
+    def undoes_transfer(self) -> bool:
+        """Whether the entry has either of the marks with which banks undo a transfer."""
+        return self.is_reversal or self.is_return
 
 
 class Statement(Record, frozen=True):
@@ -97,7 +103,10 @@ class BankTransfer(Record, frozen=True):
     """True if ``currency`` is not the cluster's."""
     is_possible_duplicate: bool = False
     is_reversed: bool = False
-    """True for a credit and for the reversal that takes it back, once the two have been paired."""
+    """True for a credit and for the reversal that takes it back, once the two have been paired.
+
+    It is also true for a returned payout, which has no other half to wait for.
+    """
     is_dismissed: bool = False
     is_open: bool = True
     """False once the transfer is known to be credited or dismissed. It only keeps the unmatched list fast."""
@@ -109,6 +118,11 @@ class BankTransfer(Record, frozen=True):
     def row_id(self) -> str:
         """The idempotency key of the transfer's deposit (`nodes.core.funding.Row`)."""
         return f"transfer {self.id}"
+
+    @property
+    def is_returned_payout(self) -> bool:
+        """Whether this is a credit that is marked only as a return. It has the ID of an ordinary credit."""
+        return self.is_credit and self.is_reversal and self.is_reversed
 
     def close(self) -> "BankTransfer":
         """Return the record that remains of a resolved transfer."""
@@ -124,6 +138,7 @@ def state_of(transfer: BankTransfer, outcome: Decision | None) -> State:
         (transfer.is_reversal, State.REVERSAL),
         (transfer.is_reversed, State.REVERSED),
         (outcome and not is_worth_repeating(outcome), State.DECLINED),
+        (outcome and transfer.account and _is_assigned_elsewhere(transfer, outcome), State.DECLINED),
         (transfer.is_possible_duplicate, State.POSSIBLE_DUPLICATE),
         (transfer.account, State.MATCHED),
     )
@@ -135,18 +150,27 @@ def is_worth_repeating(deposit: Decision) -> bool:
     return not deposit.is_committed and deposit.reason in PASSING_REASONS
 
 
+def may_retry(transfer: BankTransfer, decline: Decision) -> bool:
+    """Return whether a new import may credit a transfer whose latest deposit was declined."""
+    return state_of(transfer, None) is State.MATCHED and not _is_assigned_elsewhere(transfer, decline)
+
+
+def _is_assigned_elsewhere(transfer: BankTransfer, deposit: Decision) -> bool:
+    return account_of(deposit.transaction) != transfer.account
+
+
 def state_if_ignored(entry: StatementEntry) -> State | None:
     """Return the state of an entry that is never recorded, or None if the entry is a `BankTransfer`."""
     if not entry.is_booked:
         return State.PENDING
-    return None if entry.is_credit or entry.is_reversal else State.DEBIT
+    return None if entry.is_credit or entry.undoes_transfer else State.DEBIT
 
 
 def identify(statement: Statement, recorded: Collection[BankTransfer]) -> list[BankTransfer | None]:
     """Return the transfer of each entry, or None for an entry that is never recorded. The IDs are distinct.
 
     ``recorded`` must include the account's recorded transfers of the statement's dates. A recorded transfer is
-    returned as it is.
+    returned as it is, unless it is unresolved and the statement shows that it is a returned payout.
     """
     stated = dict(_number_entries(statement))
     positions, earlier = defaultdict(list), defaultdict(list)
@@ -159,6 +183,9 @@ def identify(statement: Statement, recorded: Collection[BankTransfer]) -> list[B
     for group, members in positions.items():
         day = [stated[position] for position in members]
         found.update(zip(members, _compare(day, earlier[group], is_first=group[0] == first_date), strict=True))
+    for position, transfer in found.items():
+        if transfer.is_open and stated[position].is_returned_payout:
+            found[position] = replace(transfer, is_reversal=True, is_reversed=True)
     return [found.get(position) for position in range(len(statement.entries))]
 
 
@@ -184,7 +211,8 @@ def _fold_bank_reference(text: str) -> str:
 
 
 def _group_of(transfer: BankTransfer) -> tuple[str, bool, bool, str]:
-    return transfer.booking_date, transfer.is_credit, transfer.is_reversal, transfer.currency
+    is_reversal = transfer.is_reversal and not transfer.is_returned_payout
+    return transfer.booking_date, transfer.is_credit, is_reversal, transfer.currency
 
 
 def _derive_id(transfer: BankTransfer, number: int) -> str:
@@ -206,11 +234,12 @@ def _number_entries(statement: Statement) -> Iterator[tuple[int, BankTransfer]]:
             entry.amount_minor,
             entry.currency,
             entry.is_credit,
-            entry.is_reversal,
+            entry.undoes_transfer,
             entry.bank_reference,
             text_digest=_hash(_fold(entry.text)),
             reference=references.pop() if len(references) == 1 else "",
             is_foreign=entry.currency != statement.currency,
+            is_reversed=entry.is_credit and entry.is_return and not entry.is_reversal,
             text=entry.text,
             counterparty=entry.counterparty,
         )

@@ -24,6 +24,8 @@ MEMO = "Bank transfer of {}"
 _DIGITS = 12
 _SEPARATORS = re.compile(r"[\s.\-\u2010-\u2015]+")
 _CANDIDATE = re.compile(f"RF[0-9]{{{2 + _DIGITS}}}")
+_DIGITS_MIN = 6
+_SHORTENED = re.compile(f"(RF[0-9]{{2}})([0-9]{{{_DIGITS_MIN},{_DIGITS - 1}}})")
 
 
 def reference_of(account: str) -> str:
@@ -41,6 +43,20 @@ def find_references(text: str) -> set[str]:
     """
     candidates = _CANDIDATE.findall(_SEPARATORS.sub("", text).upper())
     return {candidate for candidate in candidates if iso11649.is_valid(candidate)}
+
+
+def guess_references(text: str) -> set[str]:
+    """Return the references that a text may contain without the leading zeros after their check digits.
+
+    Some banks and people drop those zeros, which the check digits do not cover. The length of such a reference is
+    unknown, so a guess can be valid by chance. Use only a guess that names an account.
+    """
+    guesses = (
+        prefix + digits[:end].zfill(_DIGITS)
+        for prefix, digits in _SHORTENED.findall(_SEPARATORS.sub("", text).upper())
+        for end in range(_DIGITS_MIN, len(digits) + 1)
+    )
+    return set(filter(iso11649.is_valid, guesses))
 
 
 def normalize_line(text: str, length_max: int) -> str:

@@ -11,24 +11,28 @@ from contextlib import suppress
 from datetime import date
 from decimal import Decimal
 from hashlib import sha256
+from xml.parsers import expat
 
 from lxml import etree
 
 from interbank.money import normalize_currency, parse_amount
 from interbank.sanitize import quote
+from interbank.spreadsheets import EncodingError, choose_encoding
 from interbank.v1.bank_statement_pb2 import BankStatement, BankStatementEntry
 
 FILE_BYTES_MAX = 20_000_000
 """A statement of 2,000 entries has up to 6 MB."""
 
 _NODES_MAX = 1_000_000
-"""Each tag and each attribute needs memory, however few bytes it has."""
+"""Each tag and each attribute needs memory, however few bytes it has. Empty tags and attributes count twice."""
+_PROLOG_BYTES_MAX = 65_536
 _TEXT_MAX, _NAME_MAX = 1000, 140
 _FORMAT = re.compile(r"([a-z]{4}\.[0-9]{3})\.[0-9]{3}\.[0-9]{2}")
 _DECIMAL = re.compile(r"\+?([0-9]+\.?[0-9]*|\.[0-9]+)")
 _PART_AMOUNTS = "Amt", "AmtDtls/TxAmt/Amt", "AmtDtls/CntrValAmt/Amt", "AmtDtls/InstdAmt/Amt"
 """The places in which banks state the amount of one transfer of an entry, in order of preference."""
 _ADVICE = "download the statement from the bank again, in the format camt.053"
+_TOO_LARGE = "the file is too large; download a statement for fewer days"
 
 _Element = etree._Element
 
@@ -75,16 +79,22 @@ def _digest_references(entry: _Element) -> bytes:
 
 def _parse(data: bytes) -> _Element:
     """Return the root of a camt.053 document, whose elements have lost their namespace."""
-    if len(data) > FILE_BYTES_MAX or data.count(b"<") + data.count(b"=") > _NODES_MAX:
-        raise ValueError("the file is too large; download a statement for fewer days")
-    # libxml2 itself limits the nesting depth, the length of a text and the expansion of entities.
-    parser = etree.XMLParser(resolve_entities=False, no_network=True, remove_comments=True, remove_pis=True)
+    if len(data) > FILE_BYTES_MAX:
+        raise ValueError(_TOO_LARGE)
+    # The parsers get UTF-8, and ignore the declaration, so they see exactly the tags that are counted here.
     try:
-        root = etree.fromstring(data.lstrip(), parser)
-    except etree.XMLSyntaxError as error:
+        data = data.decode(choose_encoding(data)).encode().lstrip()
+    except EncodingError as error:
+        raise ValueError(f"the file {error}, or {_ADVICE}") from None
+    if data.count(b"<") + data.count(b"/>") + 2 * data.count(b"=") > _NODES_MAX:
+        raise ValueError(_TOO_LARGE)
+    # libxml2 itself limits the nesting depth and the length of a text.
+    parser = etree.XMLParser(encoding="utf-8", resolve_entities=False, remove_comments=True, remove_pis=True)
+    try:
+        _check_prolog(data)
+        root = etree.fromstring(data, parser)
+    except (etree.XMLSyntaxError, expat.ExpatError) as error:
         raise ValueError(f"the file is not well-formed XML at line {error.lineno}; {_ADVICE}") from None
-    if root.getroottree().docinfo.doctype:
-        raise ValueError(f"the file has a DOCTYPE, which is not allowed; {_ADVICE}")
     namespace = root.nsmap.get(root.prefix, "")
     found = _FORMAT.search(namespace) if len(namespace) <= _NAME_MAX else None
     if not found or found[1] != "camt.053":
@@ -92,6 +102,19 @@ def _parse(data: bytes) -> _Element:
     for element in root.iter(f"{{{namespace}}}*"):
         element.tag = etree.QName(element).localname
     return root
+
+
+def _check_prolog(data: bytes) -> None:
+    """Refuse a DOCTYPE before a tree is built, because its declarations and entities need memory without tags."""
+
+    def refuse(*_: object) -> None:
+        raise ValueError(f"the file has a DOCTYPE, which is not allowed; {_ADVICE}")
+
+    parser, elements = expat.ParserCreate("utf-8"), list[str]()
+    parser.StartDoctypeDeclHandler, parser.StartElementHandler = refuse, lambda name, _: elements.append(name)
+    parser.Parse(data[:_PROLOG_BYTES_MAX], len(data) <= _PROLOG_BYTES_MAX)
+    if not elements:
+        raise ValueError(f"the file is not a bank statement; {_ADVICE}")
 
 
 def _read_closing_balance(element: _Element, statement: BankStatement) -> None:
@@ -113,7 +136,8 @@ def _read_transfers(entry: _Element) -> Iterator[BankStatementEntry]:
         currency=currency,
         is_credit=_is_credit(entry),
         is_booked=status == "BOOK",
-        is_reversal=_text(entry, "RvslInd").lower() not in ("", "false", "0"),
+        is_reversal=_has_reversal_indicator(entry),
+        is_return=entry.find("RtrInf") is not None,
         bank_reference=_text(entry, "AcctSvcrRef")[:_NAME_MAX],
     )
     if whole.is_booked and not whole.booking_date:
@@ -130,7 +154,19 @@ def _read_transfers(entry: _Element) -> Iterator[BankStatementEntry]:
     else:
         # The text of one part would have the whole amount credited to the sender of that part.
         whole.text = "Several transfers that the bank booked as one"
+        # Staff must see a debit that contains any return, and must not overlook the top-ups in a credit.
+        marks = [_is_return(detail) for detail in details]
+        whole.is_return |= any(marks) and (all(marks) or not whole.is_credit)
         yield whole
+
+
+def _has_reversal_indicator(element: _Element) -> bool:
+    return _text(element, "RvslInd").lower() not in ("", "false", "0")
+
+
+def _is_return(detail: _Element) -> bool:
+    """Return whether a TxDtls has either mark, although ISO 20022 provides RvslInd only for a whole entry."""
+    return detail.find("RtrInf") is not None or _has_reversal_indicator(detail)
 
 
 def _is_combined(entry: _Element, whole: BankStatementEntry, details: list[_Element]) -> bool:
@@ -165,7 +201,8 @@ def _split(whole: BankStatementEntry, details: list[_Element]) -> list[BankState
 
 
 def _describe(transfer: BankStatementEntry, detail: _Element) -> None:
-    """Set the text and the counterparty of a transfer from its TxDtls."""
+    """Set the text, the counterparty and the return mark of a transfer from its TxDtls."""
+    transfer.is_return |= _is_return(detail)
     paths = "RmtInf/Strd/CdtrRefInf/Ref", "RmtInf/Ustrd", "RmtInf/Strd/AddtlRmtInf"
     remittance = _clean(" ".join(line.text or "" for path in paths for line in detail.iterfind(path)))
     transfer.text = (remittance or _text(detail, "AddtlTxInf"))[:_TEXT_MAX]

@@ -44,6 +44,11 @@ class Transfers(NamedTuple):
     """The entries that are never credited, and need nobody's attention."""
 
     @property
+    def retried_minor(self) -> list[int]:
+        """The amounts of the `due` transfers that the bank has declined earlier."""
+        return [transfer.entry.amount_minor for transfer in self.due if transfer.is_retry]
+
+    @property
     def has_news(self) -> bool:
         """Whether an import would credit or record anything."""
         return bool(self.due) or not all(
@@ -87,7 +92,7 @@ def fingerprint(statement: BankStatement) -> str:
             it.amount_minor,
             it.currency,
             it.is_credit,
-            it.is_reversal,
+            it.is_reversal or it.is_return,
             it.bank_reference,
             it.text,
             it.counterparty,
@@ -110,6 +115,14 @@ def describe_state(state: int, reason: int = 0) -> str:
 def describe_declined_deposit(reason: int) -> str:
     """Return the `Reason` for which a bank declined a deposit or a withdrawal."""
     return _DECLINES.get(Reason(reason), Reason(reason).name.lower().replace("_", " "))
+
+
+def describe_retries(amounts_minor: Iterable[int], currency: str) -> str:
+    """Return the notice about the declined transfers that an import credits."""
+    return (
+        f"This import credits {count_and_total(amounts_minor, currency)} that the bank declined earlier."
+        " If you have sent any of that money back, or deposited it by hand, dismiss that transfer first."
+    )
 
 
 def count_and_total(amounts_minor: Iterable[int], currency: str) -> str:

@@ -37,8 +37,8 @@ def deposit_statement(
     """Credit the members' top-ups on a bank statement.
 
     FILE is a camt.053 statement of the real account whose IBAN a bank has in cluster.yaml. Each transfer is
-    credited once, so statements may overlap, and you can repeat the command after an interruption. Staff resolve
-    the unmatched transfers in the console, under Top-ups.
+    credited once, so statements may overlap, and you can repeat the command after an interruption, or after
+    removing the cause of a decline. Staff resolve the unmatched transfers in the console, under Top-ups.
 
     The exit code is 3 if the statement has a transfer that staff must still resolve, or if it lacks a credit that
     an earlier statement had for the same dates. Otherwise it is 0.
@@ -48,7 +48,7 @@ def deposit_statement(
       cluster account deposit-statement statement.xml --yes
     """
     from nodes.presentation.bank_statements import read_bank_statement
-    from nodes.presentation.bank_transfers import group_transfers, request_import
+    from nodes.presentation.bank_transfers import describe_retries, group_transfers, request_import
     from orchestrator.admin.client import connect_gateway
     from orchestrator.admin.users import confirm
     from orchestrator.config.cluster_yaml import load_config
@@ -67,6 +67,8 @@ def deposit_statement(
             )
         click.echo(f"credited earlier: {_total(before.credited, config.currency)}", err=True)
         click.echo(f"to credit: {_total(before.due, config.currency)}", err=True)
+        if before.retried_minor:
+            click.echo(describe_retries(before.retried_minor, config.currency), err=True)
         if before.has_news and not dry_run:
             if not yes:
                 ask("Import the statement?")

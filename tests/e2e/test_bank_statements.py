@@ -146,13 +146,40 @@ def test_overlapping_statements_credit_each_transfer_once_and_staff_assign_the_r
     assert gains(campus, before) == {"m1": 4000, "m2": 3000, "m4": 700}
 
 
+@pytest.mark.ci
+def test_a_second_upload_credits_what_was_declined_and_lists_a_return(campus, operators):
+    (olga, omar), before, path = operators, balances(campus), campus.folder / "declined.xml"
+    member = next(name for name in reversed(MEMBERS) if reference_of(f"{name}@UNI")[4] == "0")
+    reference = reference_of(f"{member}@UNI")
+    path.write_bytes(camt.file_of(transfer(reference[:4] + reference[5:], "50.00", 25)))
+    campus.run("account", "freeze", f"{member}@UNI", "--reason", "a test")
+    campus.run("account", "deposit-statement", path, "--yes", expect=3)
+    campus.run("account", "unfreeze", f"{member}@UNI", "--reason", "a test")
+    notice = preview(olga, path.read_bytes()).locator("#retried").inner_text()
+    button(olga, "Import the statement").click()
+    expect(olga.get_by_text("Waiting for a second operator")).to_be_visible()
+    assert not gains(campus, before)
+    accept(olga, omar)
+    expect(omar.locator("main")).to_contain_text(notice)
+    campus.run("account", "deposit-statement", path, "--yes")
+
+    returned = camt.detail(reference, camt.tag("RtrInf/Rsn/Cd", "FOCR"))
+    path.write_bytes(
+        camt.file_of(camt.entry(returned, amount="50.00", direction="DBIT", day="<Dt>2026-03-26</Dt>"))
+    )
+    report = json.loads(campus.run("account", "deposit-statement", path, "--yes", "-o", "json", expect=3))
+    assert [row["account"] for row in report["to_dismiss"]] == [f"{member}@UNI"]
+    assert gains(campus, before) == {member: 5000}
+
+
 def test_a_bad_file_is_explained_and_a_file_that_was_swapped_after_its_preview_is_previewed_again(
     campus, operators
 ):
     olga, entry = operators[0], top_up("m5", "1.00", 5)
     other_account = camt.document(camt.statement(entry, account=camt.tag("IBAN", "NL91ABNA0417164300")))
     hostile = camt.file_of(entry, prolog='<!DOCTYPE x [<!ENTITY e SYSTEM "file:///etc/passwd">]>')
-    for content in other_account, hostile, camt.file_of(entry)[:-9]:
+    in_utf7 = camt.file_of(entry, prolog='<?xml version="1.0" encoding="UTF-7"?>')
+    for content in other_account, hostile, in_utf7, camt.file_of(entry)[:-9]:
         expect(preview(olga, content).locator(".notice.red")).to_be_visible()
         expect(button(olga, "Import the statement")).to_have_count(0)
     form = preview(olga, camt.file_of(entry))
@@ -193,7 +220,7 @@ def test_a_statement_of_2000_entries_is_finished_after_the_gateway_is_killed_dur
     os.kill(pids["UNI"], signal.SIGSTOP)  # so that the import cannot end before the kill
     try:
         button(omar, "Accept").click()
-        wait_until(lambda: olga.goto("/top-ups") and olga.locator("#unmatched a").count(), "the records")
+        wait_until(lambda: olga.goto("/top-ups") and olga.locator("#unmatched a").count() > 1, "the records")
         os.kill(pids["gateway"], signal.SIGKILL)
     finally:
         os.kill(pids["UNI"], signal.SIGCONT)

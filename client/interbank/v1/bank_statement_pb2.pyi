@@ -28,7 +28,9 @@ class _BankTransferStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapp
     DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
     BANK_TRANSFER_STATE_UNSPECIFIED: _BankTransferState.ValueType  # 0
     BANK_TRANSFER_STATE_MATCHED: _BankTransferState.ValueType  # 1
-    """The reference names an account, which has not been credited yet."""
+    """The reference names an account, which has not been credited yet. In a preview, a declined transfer has this
+    state again if the bank would now accept it.
+    """
     BANK_TRANSFER_STATE_CREDITED: _BankTransferState.ValueType  # 2
     """The transfer has been deposited."""
     BANK_TRANSFER_STATE_UNMATCHED: _BankTransferState.ValueType  # 3
@@ -42,7 +44,9 @@ class _BankTransferStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapp
     BANK_TRANSFER_STATE_DEBIT: _BankTransferState.ValueType  # 7
     """The entry is a debit, and is never credited."""
     BANK_TRANSFER_STATE_REVERSAL: _BankTransferState.ValueType  # 8
-    """The entry is a reversal, and is never credited. It stays in the unmatched list until it is dismissed."""
+    """The entry is a reversal or a return, and is never credited. It stays in the unmatched list until it is
+    dismissed.
+    """
     BANK_TRANSFER_STATE_PENDING: _BankTransferState.ValueType  # 9
     """The entry is not booked yet. A later statement may contain it again."""
     BANK_TRANSFER_STATE_FOREIGN_CURRENCY: _BankTransferState.ValueType  # 10
@@ -57,7 +61,9 @@ class BankTransferState(_BankTransferState, metaclass=_BankTransferStateEnumType
 
 BANK_TRANSFER_STATE_UNSPECIFIED: BankTransferState.ValueType  # 0
 BANK_TRANSFER_STATE_MATCHED: BankTransferState.ValueType  # 1
-"""The reference names an account, which has not been credited yet."""
+"""The reference names an account, which has not been credited yet. In a preview, a declined transfer has this
+state again if the bank would now accept it.
+"""
 BANK_TRANSFER_STATE_CREDITED: BankTransferState.ValueType  # 2
 """The transfer has been deposited."""
 BANK_TRANSFER_STATE_UNMATCHED: BankTransferState.ValueType  # 3
@@ -71,7 +77,9 @@ BANK_TRANSFER_STATE_DISMISSED: BankTransferState.ValueType  # 6
 BANK_TRANSFER_STATE_DEBIT: BankTransferState.ValueType  # 7
 """The entry is a debit, and is never credited."""
 BANK_TRANSFER_STATE_REVERSAL: BankTransferState.ValueType  # 8
-"""The entry is a reversal, and is never credited. It stays in the unmatched list until it is dismissed."""
+"""The entry is a reversal or a return, and is never credited. It stays in the unmatched list until it is
+dismissed.
+"""
 BANK_TRANSFER_STATE_PENDING: BankTransferState.ValueType  # 9
 """The entry is not booked yet. A later statement may contain it again."""
 BANK_TRANSFER_STATE_FOREIGN_CURRENCY: BankTransferState.ValueType  # 10
@@ -138,6 +146,7 @@ class BankStatementEntry(google.protobuf.message.Message):
     TEXT_FIELD_NUMBER: builtins.int
     COUNTERPARTY_FIELD_NUMBER: builtins.int
     ACCOUNT_FIELD_NUMBER: builtins.int
+    IS_RETURN_FIELD_NUMBER: builtins.int
     booking_date: builtins.str
     """The booking date, written `YYYY-MM-DD`. It may be empty if the entry is not booked."""
     amount_minor: builtins.int
@@ -149,7 +158,7 @@ class BankStatementEntry(google.protobuf.message.Message):
     is_booked: builtins.bool
     """True if the entry is final, and false if it is pending or only for information."""
     is_reversal: builtins.bool
-    """True if the entry reverses an earlier entry."""
+    """True if the entry reverses an earlier entry, as the entry's `RvslInd` says. See also `is_return`."""
     bank_reference: builtins.str
     """The real bank's own reference (`AcctSvcrRef`), which may be empty or repeated."""
     text: builtins.str
@@ -159,6 +168,10 @@ class BankStatementEntry(google.protobuf.message.Message):
     account: builtins.str
     """The account to credit, written `user@BANK`. `PreviewStatement` ignores this field in its request, and sets it
     in its response. `ImportStatement` credits only the entries that have it.
+    """
+    is_return: builtins.bool
+    """True if another mark, usually `RtrInf`, says that the entry undoes an earlier transfer. A return is treated as a
+    reversal. Unlike `is_reversal`, this field is not part of a credit's identity.
     """
     def __init__(
         self,
@@ -173,8 +186,9 @@ class BankStatementEntry(google.protobuf.message.Message):
         text: builtins.str = ...,
         counterparty: builtins.str = ...,
         account: builtins.str = ...,
+        is_return: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "bank_reference", b"bank_reference", "booking_date", b"booking_date", "counterparty", b"counterparty", "currency", b"currency", "is_booked", b"is_booked", "is_credit", b"is_credit", "is_reversal", b"is_reversal", "text", b"text"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "bank_reference", b"bank_reference", "booking_date", b"booking_date", "counterparty", b"counterparty", "currency", b"currency", "is_booked", b"is_booked", "is_credit", b"is_credit", "is_return", b"is_return", "is_reversal", b"is_reversal", "text", b"text"]) -> None: ...
 
 Global___BankStatementEntry: typing_extensions.TypeAlias = BankStatementEntry
 
@@ -192,6 +206,7 @@ class BankTransfer(google.protobuf.message.Message):
     TRANSACTION_ID_FIELD_NUMBER: builtins.int
     BANK_FIELD_NUMBER: builtins.int
     IS_RECORDED_FIELD_NUMBER: builtins.int
+    IS_RETRY_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The identity of the transfer. It is empty for an entry that is never recorded."""
     state: Global___BankTransferState.ValueType
@@ -208,6 +223,8 @@ class BankTransfer(google.protobuf.message.Message):
     """The bank of the cluster whose real account has the entry."""
     is_recorded: builtins.bool
     """True if an imported statement has already contained the transfer."""
+    is_retry: builtins.bool
+    """In a preview, true for a matched transfer whose deposit was declined earlier, and which an import tries again."""
     @property
     def entry(self) -> Global___BankStatementEntry:
         """The entry. Its `account` is the account that has been credited, that the bank has declined, or that is to be
@@ -225,9 +242,10 @@ class BankTransfer(google.protobuf.message.Message):
         transaction_id: builtins.str = ...,
         bank: builtins.str = ...,
         is_recorded: builtins.bool = ...,
+        is_retry: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["entry", b"entry"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "entry", b"entry", "id", b"id", "is_recorded", b"is_recorded", "name", b"name", "reason", b"reason", "state", b"state", "transaction_id", b"transaction_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "entry", b"entry", "id", b"id", "is_recorded", b"is_recorded", "is_retry", b"is_retry", "name", b"name", "reason", b"reason", "state", b"state", "transaction_id", b"transaction_id"]) -> None: ...
 
 Global___BankTransfer: typing_extensions.TypeAlias = BankTransfer
 

@@ -50,7 +50,8 @@ def _parse_entry(entry: pb.BankStatementEntry, field: str) -> StatementEntry:
     flags = entry.is_credit, entry.is_booked, entry.is_reversal
     # A payer chooses these texts, so they must never be a reason to refuse the whole statement.
     texts = _one_line(entry.text), _one_line(entry.counterparty)
-    return StatementEntry(entry.booking_date, entry.amount_minor, entry.currency, *flags, bank_reference, *texts)
+    money = entry.amount_minor, entry.currency
+    return StatementEntry(entry.booking_date, *money, *flags, bank_reference, *texts, is_return=entry.is_return)
 
 
 def _is_date(text: str) -> bool:

@@ -11,7 +11,7 @@ from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1 import proposal_pb2
 from interbank.v1.proposal_pb2 import ProposalStep
 from nodes.core.bank_transfers import State
-from nodes.core.funding import describe_largest
+from nodes.core.funding import describe_largest, is_final_decline
 from nodes.core.funding import shorten as list_some
 from nodes.gateway.codecs.admin import check_field, parse_reason
 from nodes.gateway.codecs.bank_statements import shorten
@@ -27,7 +27,7 @@ from nodes.gateway.queries.bank_statements import (
     read_items,
 )
 from nodes.gateway.queries.people import read_owner_names
-from nodes.presentation.bank_transfers import count_and_total, describe_state, fingerprint
+from nodes.presentation.bank_transfers import count_and_total, describe_retries, describe_state, fingerprint
 from nodes.presentation.cautions import WARNING_LABEL, warn_of_transfer
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument
 
@@ -40,7 +40,7 @@ async def describe_import(request: pb.ImportStatementRequest, engine: PaymentEng
     message = request.statement
     for index, (item, entry) in enumerate(zip(items, message.entries, strict=True)):
         # Another import could make such a transfer creditable, after the approver has read that it is not.
-        is_shown = not entry.account or (item.state is State.MATCHED and entry.account == item.account)
+        is_shown = not entry.account or (item.is_creditable and entry.account == item.account)
         check_field(f"statement.entries[{index}].account", is_shown, "must be empty: preview the statement again")
 
     def add_up(group: Sequence[Item]) -> str:
@@ -76,6 +76,8 @@ async def describe_import(request: pb.ImportStatementRequest, engine: PaymentEng
     ]
     if others := sum(item.state in (State.REVERSAL, State.FOREIGN_CURRENCY) for item in items):
         details.append(("Reversals and foreign currencies", f"{others:,}"))
+    if retried := [item.entry.amount_minor for item in due if item.state is State.DECLINED]:
+        details.append((WARNING_LABEL, describe_retries(retried, currency)))
     if declines := await predict_declines(engine, bank, due):
         refused = [item for item in due if item.transfer and item.transfer.id in declines]
         cause = "because an account is frozen or closed, or because of the ceiling"
@@ -132,24 +134,28 @@ def _explain(item: Item) -> str:
     return describe_state(item.state, item.outcome.reason if item.outcome else 0)
 
 
-async def list_import_steps(request: pb.ImportStatementRequest, engine: PaymentEngine) -> list[ProposalStep]:
+async def list_import_steps(
+    request: pb.ImportStatementRequest, engine: PaymentEngine, proposed_after: int
+) -> list[ProposalStep]:
     """Return one step for each entry. Progress is polled, so this does not search the accounts."""
     try:
         _, _, currency, items, *_ = await assess(engine, request.statement)
     except InvalidArgument:  # The bank's IBAN has changed since the proposal was made.
         return []
     steps = [
-        _step_of(item, entry.account, currency)
+        _step_of(item, entry.account, currency, proposed_after)
         for item, entry in zip(items, request.statement.entries, strict=True)
     ]
     return await _add_names(engine, steps)
 
 
-def _step_of(item: Item, named: str, currency: str) -> ProposalStep:
+def _step_of(item: Item, named: str, currency: str, proposed_after: int) -> ProposalStep:
     step = ProposalStep(action="Deposit", account=item.account, note=_describe_payer(item))
     step.amount_minor = _signed_minor(item, currency)
     if item.state is State.CREDITED:
         step.state = proposal_pb2.STEP_STATE_DONE
+    elif item.state is State.DECLINED and _is_retried(item, named, proposed_after):
+        step.state, step.note = proposal_pb2.STEP_STATE_LEFT, f"Declined earlier · {step.note}"
     elif item.state is State.DECLINED:
         step.state, step.note = proposal_pb2.STEP_STATE_DECLINED, f"{_explain(item)} · {step.note}"
     elif named and item.state in (State.MATCHED, State.UNMATCHED):
@@ -162,6 +168,11 @@ def _step_of(item: Item, named: str, currency: str) -> ProposalStep:
     else:
         step.action, step.state = _explain(item), proposal_pb2.STEP_STATE_SKIPPED
     return step
+
+
+def _is_retried(item: Item, named: str, proposed_after: int) -> bool:
+    assert item.outcome is not None
+    return item.is_creditable and named == item.account and not is_final_decline(item.outcome, proposed_after)
 
 
 async def list_resolution_steps(request: pb.ResolveTransferRequest, engine: PaymentEngine) -> list[ProposalStep]:

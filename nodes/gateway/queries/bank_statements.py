@@ -24,12 +24,13 @@ from nodes.core.bank_transfers import (
     StatementEntry,
     find_reversed,
     identify,
+    may_retry,
     state_if_ignored,
     state_of,
 )
 from nodes.core.funding import account_of
 from nodes.core.models import Decision, Reason
-from nodes.core.top_up import reference_of
+from nodes.core.top_up import find_references, guess_references, reference_of
 from nodes.gateway.batch import ReadState
 from nodes.gateway.codecs.admin import check_field, parse_reason
 from nodes.gateway.codecs.bank_statements import check_actor, entry_of, entry_to_proto, parse_statement
@@ -69,6 +70,13 @@ class Item(NamedTuple):
             return account_of(self.outcome.transaction)
         return self.transfer.account if self.transfer and (self.stored or self.state is State.MATCHED) else ""
 
+    @property
+    def is_creditable(self) -> bool:
+        """Whether an import may credit `account`, for the first time or after a decline."""
+        if self.transfer and self.outcome and self.state is State.DECLINED:
+            return may_retry(self.transfer, self.outcome)
+        return self.state is State.MATCHED
+
     def updated(self, transfer: BankTransfer, outcome: Decision | None) -> "Item":
         """Return the item with another version of its transfer, or with another outcome."""
         return self._replace(transfer=transfer, outcome=outcome, state=state_of(transfer, outcome))
@@ -94,10 +102,12 @@ async def assess(engine: PaymentEngine, message: pb.BankStatement) -> Assessment
     dates = sorted(entry.booking_date for entry in statement.entries if entry.is_booked)
     (first, last), recorded = (dates[0], dates[-1]) if dates else ("", ""), {}
     if dates:  # Usually nothing is recorded after the statement, but much is recorded before it.
-        since = _add_days(first, -_REVERSAL_DAYS) if any(it.is_reversal for it in statement.entries) else first
+        has_reversals = any(entry.undoes_transfer for entry in statement.entries)
+        since = _add_days(first, -_REVERSAL_DAYS) if has_reversals else first
         recorded = await _read_period(engine, statement.iban, since, _add_days(last, _REVERSAL_DAYS))
     compare = partial(asyncio.get_running_loop().run_in_executor, _COMPARER)
     transfers = await compare(identify, statement, recorded.values())
+    transfers = await _restore_zeros(engine, statement.bank, transfers, recorded.keys())
     taken_back = await compare(find_reversed, statement, transfers, recorded.values())
     transfers = [replace(it, is_reversed=True) if it and it.id in taken_back else it for it in transfers]
     outcomes, items = await read_outcomes(engine, [*filter(None, transfers)]), []
@@ -119,6 +129,30 @@ async def assess(engine: PaymentEngine, message: pb.BankStatement) -> Assessment
     return Assessment(statement.iban, statement.bank, statement.currency, items, missing, paired)
 
 
+async def _restore_zeros(
+    engine: PaymentEngine, bank: str, transfers: Sequence[BankTransfer | None], recorded_ids: Collection[str]
+) -> list[BankTransfer | None]:
+    """Give each new transfer the member's reference that its text contains without leading zeros, if there is one.
+
+    This follows `identify`, so that it cannot change an ID.
+    """
+
+    def guess() -> dict[str, set[str]]:
+        new = (transfer for transfer in transfers if transfer and transfer.id not in recorded_ids)
+        return {
+            transfer.id: guess_references(transfer.text) for transfer in new if not find_references(transfer.text)
+        }
+
+    guesses = await asyncio.get_running_loop().run_in_executor(_COMPARER, guess)
+    accounts = await _find_accounts(engine, bank, set[str]().union(*guesses.values()))
+
+    def restore(transfer: BankTransfer) -> BankTransfer:
+        named = [reference for reference in guesses.get(transfer.id, ()) if reference in accounts]
+        return replace(transfer, reference=named[0]) if len(named) == 1 else transfer
+
+    return [transfer and restore(transfer) for transfer in transfers]
+
+
 def _add_days(day: str, days: int) -> str:
     return date.fromordinal(
         min(max(1, date.fromisoformat(day).toordinal() + days), date.max.toordinal())
@@ -134,7 +168,7 @@ async def match(engine: PaymentEngine, message: pb.BankStatement) -> Assessment:
         if item.transfer and item.state not in (State.CREDITED, State.DISMISSED) and _is_depositable(item.transfer)
     }
     references = {transfer.reference for transfer in waiting.values() if transfer.reference}
-    accounts = await _find_accounts(engine, assessment.bank, references) if references else {}
+    accounts = await _find_accounts(engine, assessment.bank, references)
     for index, transfer in waiting.items():
         item, matched = assessment.items[index], replace(transfer, account=accounts.get(transfer.reference, ""))
         assessment.items[index] = item.updated(matched, item.outcome)
@@ -152,14 +186,14 @@ async def match_import(engine: PaymentEngine, request: pb.ImportStatementRequest
             check_field(
                 f"statement.entries[{index}].account", is_named, "must be the one that the reference names"
             )
-        if item.state is State.MATCHED and entry.account == item.account:
+        if item.is_creditable and entry.account == item.account:
             due.append(item)
     return assessment, due
 
 
 async def predict_declines(engine: PaymentEngine, bank: str, items: Sequence[Item]) -> dict[str, Reason]:
-    """Return why the bank would now decline some of the matched transfers, by ID. A bank that is down has none."""
-    due = {item.transfer.id: item for item in items if item.transfer and item.state is State.MATCHED}
+    """Return why the bank would now decline some of the creditable items, by ID. A bank that is down has none."""
+    due = {item.transfer.id: item for item in items if item.transfer and item.is_creditable}
     if not due:
         return {}
     try:
@@ -214,7 +248,7 @@ async def _find_accounts(engine: PaymentEngine, bank: str, references: Collectio
                 found[reference].append(account)
         return users[-1] if len(users) == _HOLDERS_PAGE else ""
 
-    after = await engine.read(partial(read, ""))
+    after = await engine.read(partial(read, "")) if references else ""
     while after:
         after = await engine.read(partial(read, after))
     return {reference: accounts[0] for reference, accounts in found.items() if len(accounts) == 1}

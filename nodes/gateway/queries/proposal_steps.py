@@ -26,7 +26,7 @@ async def list_steps(request: Message, engine: PaymentEngine, proposed_after: in
         case RunBatchRequest():
             return await list_batch_steps(request, engine, proposed_after)
         case ImportStatementRequest():
-            return await list_import_steps(request, engine)
+            return await list_import_steps(request, engine, proposed_after)
         case ResolveTransferRequest():
             return await list_resolution_steps(request, engine)
     if isinstance(request, KeyedRequest):

@@ -2,6 +2,9 @@
 
 An import records all of its transfers in one commit, then orders the deposits, and last closes the records of the
 credited transfers. Wherever it stops, each recorded transfer therefore has a deposit or is in the unmatched list.
+
+An import also retries the declined deposits whose accounts it names. The `Funder` limits a proposal to the declines
+that preceded it, so finishing a proposal never retries a decline that its approver has not seen.
 """
 
 import asyncio
@@ -63,9 +66,12 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
         found = await match(self._engine, request.statement)
         transfers = await encode_items(self._engine, found.items, found.bank)
         declines = await predict_declines(self._engine, found.bank, found.items)
-        for transfer in transfers:
+        for item, transfer in zip(found.items, transfers, strict=True):
             if transfer.id in declines:
                 transfer.reason = DeclineReason.ValueType(declines[transfer.id])
+            elif item.is_creditable and item.state is State.DECLINED:
+                transfer.state, transfer.is_retry = pb.BANK_TRANSFER_STATE_MATCHED, True
+                transfer.ClearField("reason")
         missing = await encode_items(self._engine, await read_items(self._engine, found.missing[:MISSING_MAX]))
         return pb.PreviewStatementResponse(transfers=transfers, missing=missing)
 

@@ -34,6 +34,7 @@ _CANDIDATES_MAX = 20
 _WORDS = {
     "describe_state": bank_transfers.describe_state,
     "describe_declined_deposit": bank_transfers.describe_declined_deposit,
+    "describe_retries": bank_transfers.describe_retries,
     "count_and_total": bank_transfers.count_and_total,
 }
 

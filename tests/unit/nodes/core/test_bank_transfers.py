@@ -84,6 +84,13 @@ CASES = {
         "--",
     ),
     "a credit and its reversal": ([[A, entry(BEN), reversal(ANNA, day=6)]], "RNN"),
+    "a credit and its return": ([[A, entry(ANNA, is_credit=False, is_return=True)]], "RN"),
+    "a return that another export marks as a reversal": (
+        [[entry(ANNA, is_credit=False, is_return=True)], [reversal(ANNA)]],
+        "K",
+    ),
+    "a returned payout that was recorded as a credit": ([[A1], [replace(A, is_return=True)]], "K"),
+    "a returned payout that another export does not mark": ([[replace(A1, is_return=True)], [A]], "K"),
     "a credit that is imported after its reversal": ([[reversal(ANNA, day=6)], [A]], "R"),
     "the same amount in another currency": ([[A], [replace(A, currency="USD")]], "N"),
     "a reversal that names only the payer": (
@@ -104,6 +111,17 @@ def test_a_transfer_is_new_only_if_no_earlier_statement_may_have_contained_it(st
 def test_the_id_of_a_transfer_never_changes():
     [transfer] = identify(Statement(IBAN, "UNI", "EUR", [entry("Straße 1", 20, "Ab 1")]), [])
     assert transfer.row_id == "transfer dc3d1f227e9559ce2a3fc41f4fc950f4"
+
+
+@pytest.mark.parametrize("is_reversal", [False, True])
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_a_credit_that_is_marked_as_a_return_keeps_its_id_and_is_no_top_up(is_reversal, is_recorded):
+    unmarked = Statement(IBAN, "UNI", "EUR", [replace(A, is_reversal=is_reversal)] * 2)
+    earlier = identify(unmarked, [])
+    marked = replace(unmarked, entries=[replace(unmarked.entries[0], is_return=True), unmarked.entries[1]])
+    transfers = identify(marked, earlier if is_recorded else [])
+    assert [transfer.id for transfer in transfers] == [transfer.id for transfer in earlier]
+    assert state_of(transfers[0], None) is State.REVERSAL
 
 
 def test_a_text_with_the_references_of_two_members_names_neither():

@@ -3,9 +3,10 @@
 import pytest
 from msgspec import json
 from stdnum import iso11649
+from stdnum.iso7064 import mod_97_10
 
 from nodes.core.registry import Bank
-from nodes.core.top_up import find_references, reference_of
+from nodes.core.top_up import find_references, guess_references, reference_of
 
 ANNA, BEN = "RF47238849030000", "RF08696711341187"
 GROUPED = iso11649.format(ANNA)
@@ -44,6 +45,13 @@ def test_references_are_found_in_free_text(text, found):
 def test_no_single_wrong_digit_yields_a_reference():
     typed = {ANNA[:place] + digit + ANNA[place + 1 :] for place in range(2, 16) for digit in "0123456789"}
     assert find_references(" ".join(typed - {ANNA})) == set()
+
+
+@pytest.mark.parametrize("digits", ["12345678901", "1234567890", "123456"])
+@pytest.mark.parametrize("text", ["{}", "lunch {} 2027", "{}50EUR"])
+def test_a_reference_that_has_lost_its_leading_zeros_is_among_the_guesses(digits, text):
+    prefix = f"RF{mod_97_10.calc_check_digits(f'{digits}RF')}"
+    assert prefix + digits.zfill(12) in guess_references(text.format(iso11649.format(prefix + digits).lower()))
 
 
 def test_a_bank_without_top_up_settings_is_encoded_as_in_older_hash_chains():

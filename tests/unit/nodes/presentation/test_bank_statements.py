@@ -10,10 +10,13 @@ from lxml import etree
 from interbank.v1.bank_statement_pb2 import BankStatementEntry
 from nodes.core.top_up import find_references, reference_of
 from nodes.presentation.bank_statements import FILE_BYTES_MAX, read_bank_statement
+from nodes.presentation.bank_transfers import fingerprint
 from tests.support.camt import IBAN, detail, document, entry, file_of, money, statement, tag
 
 OTHER_IBAN = "NL91ABNA0417164300"
 ANNA, BEN = reference_of("anna@UNI"), reference_of("ben@UNI")
+
+RETURNED = tag("RtrInf/Rsn/Cd", "AC04")
 
 
 def read(*entries: str, **options: str) -> list[BankStatementEntry]:
@@ -56,6 +59,16 @@ def test_every_version_yields_the_same_transfer(version, status, day, amount, pa
         (entry(tag("RvslInd", "true")), "is_reversal", True),
         (entry(tag("RvslInd", "1")), "is_reversal", True),
         (entry(tag("RvslInd", "false")), "is_reversal", False),
+        (entry(detail(ANNA, RETURNED), direction="DBIT"), "is_return", True),
+        (entry(detail(ANNA, RETURNED)), "is_reversal", False),
+        (entry(tag("RvslInd", "false"), detail(ANNA, "<RtrInf/>")), "is_return", True),
+        (entry(RETURNED), "is_return", True),
+        (entry(detail(ANNA, tag("RvslInd", "true"))), "is_return", True),
+        (entry(detail(ANNA)), "is_return", False),
+        (entry(detail(ANNA), detail(BEN, RETURNED), direction="DBIT"), "is_return", True),
+        (entry(detail(ANNA), detail(BEN, RETURNED)), "is_return", False),
+        (entry(detail(ANNA, RETURNED), detail(BEN, RETURNED)), "is_return", True),
+        (entry(detail("<![CDATA[<!DOCTYPE a>]]>")), "text", "<!DOCTYPE a>"),
         (entry().replace("EUR", "CHF"), "currency", "CHF"),
         (entry(amount=" 1.50000 "), "amount_minor", 150),
         (entry(amount=".5"), "amount_minor", 50),
@@ -106,6 +119,18 @@ def test_a_combined_entry_whose_parts_do_not_add_up_names_nobody(details):
     assert (transfer.amount_minor, find_references(transfer.text)) == (2500, set())
 
 
+@pytest.mark.parametrize("version", ["02", "04", "08", "13"])
+@pytest.mark.parametrize("direction", ["CRDT", "DBIT"])
+def test_only_the_marked_transfer_of_a_combined_entry_is_a_return(version, direction):
+    combined = entry(detail(ANNA, money("10"), RETURNED), detail(BEN, money("15")), direction=direction)
+    assert [part.is_return for part in read(combined, name=f"camt.053.001.{version}")] == [True, False]
+
+
+def test_removing_the_mark_of_a_return_changes_the_fingerprint():
+    files = (file_of(entry(detail(ANNA, mark), direction="DBIT")) for mark in ("", RETURNED))
+    assert len({fingerprint(read_bank_statement(file)) for file in files}) == 2
+
+
 def test_the_statements_of_one_account_are_joined_without_their_overlap():
     def closing(day: str, amount: str, direction: str) -> str:
         return tag("Bal", tag("Tp/CdOrPrtry/Cd", "CLBD") + money(amount, direction) + tag("Dt/Dt", day))
@@ -141,10 +166,21 @@ def test_a_file_with_several_accounts_is_refused():
         read_bank_statement(document(statement(entry()), statement(entry(), account=tag("IBAN", OTHER_IBAN))))
 
 
-@pytest.mark.parametrize("encoding", ["UTF-8", "ISO-8859-1", "UTF-16"])
+@pytest.mark.parametrize("encoding", ["UTF-8", "ISO-8859-1", "ISO-8859-15", "windows-1252", "UTF-16", "UTF-16BE"])
 def test_a_file_is_read_in_its_declared_encoding(encoding):
     text = file_of(entry(detail("Grüße")), prolog=f'<?xml version="1.0" encoding="{encoding}"?>').decode()
     assert read_bank_statement(text.encode(encoding)).entries[0].text == "Grüße"
+
+
+def declaring(name: str, codec: str, *entries: str) -> bytes:
+    return file_of(*entries, prolog=f'<?xml version="1.0" encoding="{name}"?>').decode().encode(codec)
+
+
+@pytest.mark.parametrize(
+    ("name", "codec"), [("UTF-16", "utf-8"), ("ISO-8859-1", "utf-8-sig"), ("UTF-8", "utf-16")]
+)
+def test_a_usual_declaration_that_the_bytes_disprove_is_ignored(name, codec):
+    assert read_bank_statement(declaring(name, codec, entry(detail("Grüße")))).entries[0].text == "Grüße"
 
 
 LAUGHS = "".join(f'<!ENTITY e{level + 1} "{f"&e{level};" * 10}">' for level in range(9))
@@ -165,6 +201,22 @@ REFUSED = {
     "entity bomb": (file_of("&e9;", prolog=f'<!DOCTYPE Document [<!ENTITY e0 "ha">{LAUGHS}]>'), "DOCTYPE|formed"),
     "deep": (file_of("<a>" * 5000 + "</a>" * 5000), "not well-formed"),
     "many elements": (file_of("<a/>" * 1_000_000), "too large"),
+    "many elements with texts": (file_of("<a/>b" * 500_000), "too large"),
+    "many attributes": (file_of('<a b="" c=""></a>' * 200_000), "too large"),
+    "many elements in UTF-16": (declaring("UTF-16", "utf-16", "<a/>" * 500_000), "too large"),
+    "DOCTYPE of a broken file": (b"<!DOCTYPE a [<!ELEMENT a (b|c)>]><a", "DOCTYPE"),
+    "DOCTYPE after a long comment": (f"<!--{' ' * 70_000}--><!DOCTYPE a><a".encode(), "not a bank statement"),
+    **{
+        f"{name[:9]} in {codec}": (declaring(name, codec, entry()), "save it as UTF-8")
+        for name, codec in [
+            *(("UTF-7", codec) for codec in ("ascii", "utf-8-sig", "utf-16", "utf-16le")),
+            *(("UTF-32", codec) for codec in ("utf-32", "utf-32le", "utf-32be")),
+            *((name, "ascii") for name in ("IBM037", "ISO-2022-JP", "HZ", "JAVA", "UTF-16LE")),
+            ("IBM037", "cp037"),
+            ("UTF-8", "utf-32"),
+        ]
+    },
+    "UTF-7 after much space": (b" " * 999 + declaring("UTF-7", "ascii", entry()), "save it as UTF-8"),
     "no direction": (file_of(entry(), entry(direction="")), "entry 2 of statement 1, the direction"),
     "no status": (file_of(entry(status="")), "status"),
     "no date": (file_of(entry(day="")), "booking date"),

@@ -1,6 +1,8 @@
 """Every credit on an imported statement ends in exactly one deposit, or in the unmatched list."""
 
 import asyncio
+from itertools import count
+from unittest import mock
 
 import pytest
 
@@ -19,7 +21,7 @@ from nodes.gateway.queries.proposal_steps import list_steps
 from nodes.gateway.queries.proposal_text import describe_request
 from nodes.gateway.services.accounts import AccountService
 from nodes.gateway.services.bank_statements import BankStatementService
-from nodes.presentation.bank_transfers import fingerprint, request_import
+from nodes.presentation.bank_transfers import fingerprint, group_transfers, request_import
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import Unavailable
 from tests.support.gateway.bank_statements import IBAN, give_iban, transfer
@@ -37,6 +39,7 @@ REVERSAL = transfer(day=6, is_credit=False, is_reversal=True)
 class Office:
     def __init__(self, gateway, banks):
         self.gateway, self.banks, self.bank = gateway, banks, banks["HDFC"]
+        self.numbers = count(1)
         self.open()
 
     def open(self):
@@ -70,7 +73,11 @@ class Office:
         ).transfer
 
     async def change_alice(self, kind):
-        fields = {"payment_id": f"{kind:08}-0000-4000-8000-000000000000", "memo": "why", "actor": "dave"}
+        fields = {
+            "payment_id": f"{next(self.numbers):08}-0000-4000-8000-000000000000",
+            "memo": "why",
+            "actor": "dave",
+        }
         request = ChangeAccountRequest(kind=kind, account="alice@HDFC", currency="INR", **fields)
         await AccountService(self.gateway.engine, self.gateway.submitter).ChangeAccount(request, None)
 
@@ -162,15 +169,131 @@ async def test_a_transfer_is_assigned_once_and_only_at_its_own_bank(office):
     assert (office.bank.gains(), await office.unmatched()) == ([0, 7], [])
 
 
-async def test_a_declined_transfer_waits_for_staff_even_if_it_is_uploaded_again(office):
+async def test_a_declined_transfer_is_listed_with_its_payer_and_can_be_assigned(office):
     await office.change_alice(TRANSACTION_KIND_FREEZE)
     await office.upload(ALICE)
     await office.change_alice(TRANSACTION_KIND_UNFREEZE)
-    assert await office.upload(ALICE) == [State.DECLINED]
     [found] = await office.unmatched()
     assert (found.reason, found.entry.counterparty) == (Reason.PAYEE_CANNOT_RECEIVE, "Erika Muster")
     await office.resolve(found, "alice@HDFC")
     assert (office.bank.gains(), await office.unmatched()) == ([20, 0], [])
+
+
+async def decline(office, *entries):
+    """Upload Alice's transfers while her account is frozen, and return them."""
+    await office.change_alice(TRANSACTION_KIND_FREEZE)
+    await office.upload(*entries)
+    await office.change_alice(TRANSACTION_KIND_UNFREEZE)
+    return await office.unmatched()
+
+
+async def test_a_new_upload_credits_a_declined_transfer_once_and_tells_the_approver(office):
+    await decline(office, ALICE, BOB)
+    request = await office.prepare(ALICE, BOB)
+    title, details = await describe_request(request, None, office.gateway.engine, "INR")
+    assert all("0.20" in text for text in (title, dict(details)["Warning"]))
+    steps = await list_steps(request, office.gateway.engine, office.gateway.engine.coordinator.last_sequence)
+    assert [step.state for step in steps] == [proposal_pb2.STEP_STATE_LEFT, proposal_pb2.STEP_STATE_DONE]
+    await asyncio.gather(office.call("ImportStatement", request), office.upload(ALICE))
+    assert (office.bank.gains(), await office.unmatched()) == ([20, 30], [])
+
+
+async def test_an_upload_has_no_news_while_the_cause_of_a_decline_lasts(office):
+    await office.change_alice(TRANSACTION_KIND_FREEZE)
+    await office.upload(ALICE)
+    preview = await office.call("PreviewStatement", statement={"iban": IBAN, "entries": [ALICE]})
+    assert not group_transfers(preview.transfers).has_news
+
+
+async def test_only_a_new_proposal_retries_the_decline_of_an_accepted_one(desk):
+    await desk.gateway.engine.query(give_iban)
+    statement = {"iban": IBAN, "entries": [BOB | {"account": "bob@HDFC"}]}
+    first, rival = [
+        await desk.propose("ImportStatement", statement=statement | {"iban": it}) for it in (IBAN, IBAN.lower())
+    ]
+    await desk.accept(first, VoteKind.NO, Reason.BALANCE_LIMIT_EXCEEDED)
+    for earlier in (first, rival):
+        await desk.accept(earlier)
+    again = await desk.propose("ImportStatement", statement=statement)
+    assert not await desk.transactions()
+    await desk.accept(again)
+    assert [(found.payee, found.amount_minor) for found in await desk.transactions()] == [("bob", 30)]
+
+
+async def test_finishing_an_import_completes_its_interruption_and_does_not_retry_its_decline(desk):
+    await desk.gateway.engine.query(give_iban)
+    statement = {"iban": IBAN, "entries": [BOB | {"account": "bob@HDFC"}]}
+    proposal = await desk.propose("ImportStatement", statement=statement)
+    with mock.patch.object(BankStatementService, "_record_outcomes", side_effect=Unavailable("a crash")):
+        assert (await desk.accept(proposal, VoteKind.NO, Reason.PAYEE_CANNOT_RECEIVE)).can_finish
+    assert (await desk.accept(proposal)).state == proposal_pb2.PROPOSAL_STATE_DONE
+    assert not await desk.transactions()
+
+
+async def test_a_retry_skips_what_was_assigned_dismissed_or_returned_after_its_preview(office):
+    entries = [transfer(amount_minor=day, day=day) for day in (1, 2, 3, 4)]
+    assigned, dismissed, *_ = await decline(office, *entries)
+    request = await office.prepare(*entries)
+    await office.resolve(assigned, "bob@HDFC")
+    await office.resolve(dismissed)
+    await office.upload(transfer(amount_minor=3, day=9, is_credit=False, is_return=True))
+    await office.call("ImportStatement", request)
+    assert await office.upload(*entries) == [State.CREDITED, State.DISMISSED, State.REVERSED, State.CREDITED]
+    assert office.bank.gains() == [4, 1]
+
+
+async def test_an_upload_does_not_override_an_assignment_that_the_bank_has_declined(office):
+    await office.call("ImportStatement", statement={"iban": IBAN, "entries": [BOB]}, actor="dave")
+    await office.change_alice(TRANSACTION_KIND_FREEZE)
+    await office.resolve((await office.unmatched())[0], "alice@HDFC")
+    await office.change_alice(TRANSACTION_KIND_UNFREEZE)
+    assert (await office.upload(BOB), office.bank.gains()) == ([State.DECLINED], [0, 0])
+
+
+async def test_a_return_is_listed_with_its_member_and_a_returned_payout_is_not_credited(office):
+    await office.upload(ALICE)
+    returns = transfer(day=6, is_credit=False, is_return=True), transfer("bob", day=7, is_return=True)
+    assert await office.upload(*returns) == [State.REVERSAL] * 2
+    assert [found.entry.account for found in await office.unmatched()] == ["alice@HDFC", "bob@HDFC"]
+    assert office.bank.gains() == [20, 0]
+
+
+@pytest.fixture
+def shortened(monkeypatch):
+    """Give Alice a reference with a leading zero, and provide her transfer without that zero."""
+    reference = next(found for number in count() if (found := reference_of(f"m{number}@HDFC"))[4] == "0")
+    references = {"alice@HDFC": reference}
+    monkeypatch.setattr("nodes.gateway.queries.bank_statements.reference_of", references.get)
+    return transfer(text=f"{reference[:4]} {reference[5:]} 2027")
+
+
+async def test_a_reference_without_its_leading_zero_is_credited_unless_it_is_returned(office, shortened):
+    returned = shortened | {"amount_minor": 5}
+    undoing = returned | {
+        "is_credit": False,
+        "is_return": True,
+        "counterparty": "",
+        "text": f"R {returned['text']}",
+    }
+    for _ in range(2):
+        assert await office.upload(shortened, returned, undoing) == [
+            State.CREDITED,
+            State.REVERSED,
+            State.REVERSAL,
+        ]
+    assert office.bank.gains() == [20, 0]
+
+
+async def test_recognizing_a_shortened_reference_changes_no_recorded_transfer(office, shortened, monkeypatch):
+    entries = [shortened | {"booking_date": f"2027-01-0{day}"} for day in (1, 2, 3)]
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr("nodes.gateway.queries.bank_statements.guess_references", lambda _: set())
+        await office.upload(*entries)
+    assigned, dismissed, _ = await office.unmatched()
+    await office.resolve(assigned, "bob@HDFC")
+    await office.resolve(dismissed)
+    assert await office.upload(*entries) == [State.CREDITED, State.DISMISSED, State.UNMATCHED]
+    assert office.bank.gains() == [0, 20]
 
 
 async def test_a_dismissed_transfer_is_not_credited_by_an_import_that_was_prepared_earlier(office):
