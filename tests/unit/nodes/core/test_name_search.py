@@ -31,5 +31,49 @@ def test_any_part_of_a_name_matches_in_any_usual_spelling(name, found, missed):
     assert [text for text in found + missed if NameSearch(text).matches(name)] == found
 
 
+SPELLINGS = [
+    "فاطمة فاطمه",
+    "أحمد احمد",
+    "إيمان ٱيمان",
+    "مصطفى مصطفي",
+    "علی علي",
+    "کریم كريم",
+    "محـــمد محمد",
+    "علاء علا",
+    "١٢٣ 123",
+    "Семён СЕМЕН",
+    "Ґанна Ганна",
+    "Νίκος ΝΙΚΟΣ",
+    "Νίκος νικοσ",
+    "Işık ISIK",
+    "Strauß STRAUSS",
+    "Đoković Djokovic",
+    "Đặng Dang",
+    "Əliyev Aliyev",
+    "Jørgen Jörgen",
+    "כהן כהנ",
+    "サトウ さとう",
+    "ｶﾞｸ がく",
+    "ハットリ はつとり",
+    "髙橋 高橋",
+    "佐々木 佐佐木",
+    "葛\U000e0100西 葛西",
+    "ज़ोया जोया",
+]
+
+
+@pytest.mark.parametrize("spellings", SPELLINGS)
+def test_letters_that_writers_use_interchangeably_are_equal(spellings):
+    one, other = spellings.split()
+    assert NameSearch(one).matches(other)
+    assert NameSearch(other).matches(one)
+
+
+@pytest.mark.parametrize("names", ["حسن حسين", "カトウ ガトウ", "Роман Раман"])
+def test_other_letters_still_tell_names_apart(names):
+    one, other = names.split()
+    assert not NameSearch(one).matches(other)
+
+
 def test_a_word_does_not_run_from_one_of_a_persons_names_into_the_next():
     assert not NameSearch("annbell").matches("ann", "Bell")
