@@ -183,6 +183,11 @@ class User(Record, frozen=True):
     """The user's passkeys, oldest first. They replace a password. With an ``identity``, they cannot log in."""
     activation: Activation | None = None
     """The user's unused activation link, which may have expired."""
+    unpaid_withdrawals: tuple[str, ...] = ()
+    """The row IDs with which the user's departure withdraws the balances, until staff have paid out that money.
+
+    They are stored before the withdrawals are ordered, so only those that have committed are owed.
+    """
 
     @property
     def enrolled_by(self) -> str:
@@ -603,6 +608,8 @@ def describe_change(old: User | None, new: User) -> str:
     notes = [] if new.activation in (None, old.activation) else ["activation link created"]
     if _is_promotion(old.role, new.role) and not (notes or new.password_digest or new.identity):
         notes = [f"credentials removed by the promotion (run `cluster user invite {new.name}`)"]
+    if old.unpaid_withdrawals and not new.unpaid_withdrawals:
+        notes.append("no longer owed a final balance")
     return ", ".join([*status, *(f"{name} changed" for name in changed), *keys, *notes])
 
 

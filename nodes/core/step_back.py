@@ -148,6 +148,7 @@ _USER_RULES: Mapping[str, Callable[[User, User], Any]] = {
     "declared": _declared,
     "accounts": _accounts,
     "merchant": _merchant,
+    "unpaid_withdrawals": _as_then("unpaid_withdrawals"),  # A thief may have recorded them as paid.
     # These fields allow nothing.
     **{
         name: _as_then(name)

@@ -2178,6 +2178,17 @@ def test_the_amount_to_pay_a_leaving_member_appears_only_once_it_is_withdrawn(cl
     assert ("₹101.23" in instruction, balance(cluster, f"{newcomer}@ICICI")) == (True, 0)
 
 
+def test_staff_see_whom_they_owe_until_they_record_the_payment(cluster, visit, newcomer):
+    dave, url, known = visit("dave"), f"/users/{newcomer}", ("Lena Leaver", "lena@campus.example")
+    user_form(dave, newcomer, "display-name").submit(display_name=known[0], contact=known[1])
+    dave.get(f"{url}/leave").form(reason="graduated").submit()
+    [row] = [row for row in dave.get("/users").follow("[href*=owed]").texts("tbody tr") if newcomer in row]
+    assert all(text in row for text in (*known, "₹100.00"))
+    dave.get(url).follow("#owed .button").form(reason="paid", operator_password="dave123").submit()
+    assert newcomer not in dave.get("/users?owed=1").text
+    assert not any(text in dave.get(url).text for text in known)
+
+
 @pytest.mark.parametrize(
     ("verb", "is_protective", "home"),
     [

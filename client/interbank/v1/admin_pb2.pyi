@@ -229,6 +229,7 @@ class User(google.protobuf.message.Message):
     DISPLAY_NAME_FIELD_NUMBER: builtins.int
     CONTACT_FIELD_NUMBER: builtins.int
     IS_CONTACT_ERASED_FIELD_NUMBER: builtins.int
+    OWED_MINOR_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The user name, which is unique in the cluster."""
     role: interbank.v1.access_pb2.Role.ValueType
@@ -262,6 +263,10 @@ class User(google.protobuf.message.Message):
     """The user's email address or member number. It is empty if the user has none."""
     is_contact_erased: builtins.bool
     """True if `contact` is empty because it or the display name was erased. An import must then not set it again."""
+    owed_minor: builtins.int
+    """The money that `OffboardUser` has withdrawn, and that no operator has recorded as paid yet, in minor units. A
+    cashier's float is not owed.
+    """
     @property
     def limits(self) -> Global___UserLimits:
         """The user's own limits on how much they may pay."""
@@ -319,9 +324,10 @@ class User(google.protobuf.message.Message):
         display_name: builtins.str = ...,
         contact: builtins.str = ...,
         is_contact_erased: builtins.bool = ...,
+        owed_minor: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["changed_at", b"changed_at", "default_limits", b"default_limits", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant", "task", b"task"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "contact", b"contact", "default_limits", b"default_limits", "display_name", b"display_name", "is_contact_erased", b"is_contact_erased", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant", "name", b"name", "needs_password", b"needs_password", "passkeys", b"passkeys", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject", "task", b"task"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "contact", b"contact", "default_limits", b"default_limits", "display_name", b"display_name", "is_contact_erased", b"is_contact_erased", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant", "name", b"name", "needs_password", b"needs_password", "owed_minor", b"owed_minor", "passkeys", b"passkeys", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject", "task", b"task"]) -> None: ...
 
 Global___User: typing_extensions.TypeAlias = User
 
@@ -995,6 +1001,7 @@ class ChangeUserRequest(google.protobuf.message.Message):
     INVITE_FIELD_NUMBER: builtins.int
     DISPLAY_NAME_FIELD_NUMBER: builtins.int
     CONTACT_FIELD_NUMBER: builtins.int
+    PAID_MINOR_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the user to change. Required."""
     role: interbank.v1.access_pb2.Role.ValueType
@@ -1052,6 +1059,10 @@ class ChangeUserRequest(google.protobuf.message.Message):
     """The user's new email address or member number (see `AddUserRequest`). An empty string erases it. If the field
     is not set, the contact is unchanged, unless the request erases the display name, which erases both.
     """
+    paid_minor: builtins.int
+    """If set, records that the user has been paid this amount outside the cluster, in minor units. The call fails
+    with `FAILED_PRECONDITION` unless the amount equals `User.owed_minor`.
+    """
     @property
     def limits(self) -> Global___UserLimits:
         """The payment limits to set. A limit that is not set here is unchanged. To remove a limit, use
@@ -1092,9 +1103,10 @@ class ChangeUserRequest(google.protobuf.message.Message):
         invite: builtins.bool = ...,
         display_name: builtins.str | None = ...,
         contact: builtins.str | None = ...,
+        paid_minor: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_contact", b"_contact", "_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "contact", b"contact", "display_name", b"display_name", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "password_hash", b"password_hash", "role", b"role", "subject", b"subject"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_contact", b"_contact", "_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "accounts", b"accounts", "actor", b"actor", "contact", b"contact", "display_name", b"display_name", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "invite", b"invite", "is_disabled", b"is_disabled", "keep_mandates", b"keep_mandates", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_passkeys", b"remove_passkeys", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "role", b"role", "subject", b"subject"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_contact", b"_contact", "_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "accounts", b"accounts", "actor", b"actor", "contact", b"contact", "display_name", b"display_name", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "invite", b"invite", "is_disabled", b"is_disabled", "keep_mandates", b"keep_mandates", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "paid_minor", b"paid_minor", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_passkeys", b"remove_passkeys", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "role", b"role", "subject", b"subject"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_contact", b"_contact"]) -> typing.Literal["contact"] | None: ...
     @typing.overload
@@ -1437,6 +1449,7 @@ class ListUsersRequest(google.protobuf.message.Message):
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     SEARCH_FIELD_NUMBER: builtins.int
     NAMES_FIELD_NUMBER: builtins.int
+    ONLY_OWED_FIELD_NUMBER: builtins.int
     prefix: builtins.str
     """If set, only users whose names start with this text are returned."""
     page_size: builtins.int
@@ -1447,6 +1460,10 @@ class ListUsersRequest(google.protobuf.message.Message):
     """If set, only users whose user name, display name, merchant name or contact contain every word of this text
     are returned. Case, accents and the order of the words are ignored. The text can have up to 200 characters. A
     search of very many users can return a short or empty page that is not the last.
+    """
+    only_owed: builtins.bool
+    """If true, only users whose `owed_minor` is above zero are returned. A page that is not the last can be short or
+    empty.
     """
     @property
     def names(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
@@ -1462,8 +1479,9 @@ class ListUsersRequest(google.protobuf.message.Message):
         page_token: builtins.str = ...,
         search: builtins.str = ...,
         names: collections.abc.Iterable[builtins.str] | None = ...,
+        only_owed: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["names", b"names", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "search", b"search"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["names", b"names", "only_owed", b"only_owed", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "search", b"search"]) -> None: ...
 
 Global___ListUsersRequest: typing_extensions.TypeAlias = ListUsersRequest
 

@@ -238,8 +238,9 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def OffboardUser(self, request, context):
-        """Lets a customer leave. It disables the user, withdraws the balances, closes the accounts, and erases the
-        display name. When the call succeeds, the operator pays out the withdrawn money outside the cluster.
+        """Lets a customer leave. It disables the user, withdraws the balances, and closes the accounts. The operator
+        then pays `User.owed_minor` outside the cluster, and calls `ChangeUser` with `paid_minor` and an empty
+        `display_name`. If nothing is owed, this call erases the display name and the contact itself.
 
         Errors:
 

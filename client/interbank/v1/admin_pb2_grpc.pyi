@@ -424,8 +424,9 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
     """
 
     OffboardUser: _AdminServiceOffboardUserType
-    """Lets a customer leave. It disables the user, withdraws the balances, closes the accounts, and erases the
-    display name. When the call succeeds, the operator pays out the withdrawn money outside the cluster.
+    """Lets a customer leave. It disables the user, withdraws the balances, and closes the accounts. The operator
+    then pays `User.owed_minor` outside the cluster, and calls `ChangeUser` with `paid_minor` and an empty
+    `display_name`. If nothing is owed, this call erases the display name and the contact itself.
 
     Errors:
 
@@ -653,8 +654,9 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.admin_pb2.OffboardUserRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.admin_pb2.OffboardUserResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.OffboardUserResponse]]:
-        """Lets a customer leave. It disables the user, withdraws the balances, closes the accounts, and erases the
-        display name. When the call succeeds, the operator pays out the withdrawn money outside the cluster.
+        """Lets a customer leave. It disables the user, withdraws the balances, and closes the accounts. The operator
+        then pays `User.owed_minor` outside the cluster, and calls `ChangeUser` with `paid_minor` and an empty
+        `display_name`. If nothing is owed, this call erases the display name and the contact itself.
 
         Errors:
 

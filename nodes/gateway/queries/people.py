@@ -56,20 +56,25 @@ async def _describe(registry: RegistryReader, users: Collection[User]) -> dict[s
 
 
 async def find_users(
-    engine: PaymentEngine, text: str, after: str, until: str, size: int
+    engine: PaymentEngine, text: str, after: str, until: str, size: int, *, only_unpaid: bool = False
 ) -> tuple[list[User], str]:
     """Return up to ``size`` users in (after, until] who match ``text``, and the next page's ``after`` or "".
 
-    An empty text matches everybody. A search that runs out of time returns a short page.
+    An empty text matches everybody. A search that runs out of time returns a short page. With ``only_unpaid``,
+    only the users who have `User.unpaid_withdrawals` match.
     """
     search = NameSearch(text)
-    matches = (lambda person: search.matches(*person)) if text else None
-    return await scan_users(engine, matches, size, deadlines.call_s / 2, (after, until))
+
+    def matches(user: User, person: Person) -> bool:
+        return bool(user.unpaid_withdrawals or not only_unpaid) and (not text or search.matches(*person))
+
+    condition = matches if text or only_unpaid else None
+    return await scan_users(engine, condition, size, deadlines.call_s / 2, (after, until))
 
 
 async def scan_users(
     engine: PaymentEngine,
-    matches: Callable[[Person], bool] | None,
+    matches: Callable[[User, Person], bool] | None,
     size: int,
     for_s: float,
     between: tuple[str, str] = ("", "~"),
@@ -87,11 +92,11 @@ async def scan_users(
 
 
 async def _step(
-    matches: Callable[[Person], bool] | None, after: str, until: str, limit: int, state: ReadState
+    matches: Callable[[User, Person], bool] | None, after: str, until: str, limit: int, state: ReadState
 ) -> tuple[list[User], str]:
     users = await state.store.registry.read_users(after, limit, until)
     after = users[-1].name if len(users) == limit else ""
     if matches:
         people = await _describe(state.store.registry, users)
-        users = [user for user in users if matches(people[user.name])]
+        users = [user for user in users if matches(user, people[user.name])]
     return users, after

@@ -54,7 +54,13 @@ from nodes.gateway.queries.lookup import find_window
 from nodes.gateway.queries.mandates import find_grant
 from nodes.gateway.queries.people import load_people
 from nodes.gateway.queries.reversals import explain_decline, find_reversal, read_available, read_refundable
-from nodes.gateway.queries.user_tasks import check_balances, load_subject, require_own_login
+from nodes.gateway.queries.user_tasks import (
+    check_balances,
+    load_owed_minor,
+    load_subject,
+    require_owed,
+    require_own_login,
+)
 from nodes.gateway.registry.idempotency import check_key
 from nodes.presentation import cautions
 from nodes.rpc.errors import FailedPrecondition, NotFound
@@ -300,6 +306,7 @@ async def _describe_user_change(
         details.append(("Sessions", "The user is logged out everywhere."))
     if request.remove_merchant:
         details.append(("Merchant", "Removed: the user can no longer ask others for money."))
+    details += await _describe_payout(request, user, engine, currency)
     details += await _describe_new_contact(request, user, engine)
     details += _describe_common_fields(request, user, currency)
     subjects = ", ".join(dict.fromkeys(label.lower() for label, _ in details[1:-1])) or "nothing"
@@ -309,6 +316,19 @@ async def _describe_user_change(
     if user.role == Role.CUSTOMER and request.HasField("role") and Role(request.role) != user.role:
         details.insert(-1, ("Promotion", "The user's password and passkeys are removed."))
     return Description(f"Change the {user.role.name.lower()} {user.name}: {subjects}", details)
+
+
+async def _describe_payout(
+    request: ChangeUserRequest, user: User, engine: PaymentEngine, currency: str
+) -> list[_Detail]:
+    """Describe the record of a leaver's payment, or warn of a change to the name of an unpaid leaver."""
+    if request.paid_minor:
+        await engine.query(partial(require_owed, user, request.paid_minor))
+        paid = format_money(request.paid_minor, currency)
+        return [("Final payout", f"The user is no longer owed {paid}. Check that it has really been paid.")]
+    if request.HasField("display_name") and (owed_minor := await engine.query(partial(load_owed_minor, user))):
+        return [("Still owed", f"The user has not been paid {format_money(owed_minor, currency)} yet.")]
+    return []
 
 
 async def _describe_new_contact(request: ChangeUserRequest, user: User, engine: PaymentEngine) -> list[_Detail]:
@@ -416,8 +436,8 @@ async def _describe_offboarding(request: OffboardUserRequest, engine: PaymentEng
     user, use = await engine.query(partial(load_subject, request))
     was_begun = bool(user.fingerprint and user.fingerprint.task is Task.OFFBOARD and not use.begun)
     effect = (
-        "The accounts are closed, the user can no longer log in, and the name is erased. This cannot be undone."
-        " If a balance changes before you accept, nothing happens."
+        "The accounts are closed, and the user can no longer log in. This cannot be undone. The name is erased"
+        " once the user is owed nothing. If a balance changes before you accept, nothing happens."
     )
     details = [
         ("User", name),

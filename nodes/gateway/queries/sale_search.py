@@ -82,7 +82,7 @@ async def _find_payers(engine: PaymentEngine, text: str) -> set[str] | None:
     def is_meant(person: Person) -> bool:
         return matches(person.merchant_name or shorten_name(person.display_name), person.user)
 
-    users, has_more = await scan_users(engine, is_meant, _PAYERS_MAX, SCAN_S)
+    users, has_more = await scan_users(engine, lambda _, person: is_meant(person), _PAYERS_MAX, SCAN_S)
     # The registry may no longer list the payer of an old sale.
     return None if has_more else {fold_user(text.partition("@")[0]), *(user.name for user in users)}
 

@@ -32,6 +32,14 @@ def withdrawal_row_id(fingerprint: Fingerprint, account: str) -> str:
     return f"offboard {fingerprint.key} {account}"
 
 
+async def load_owed_minor(user: User, state: GatewayState) -> int:
+    """Return the money that a user's departure has withdrawn, and that staff have not recorded as paid."""
+    if not user.unpaid_withdrawals:
+        return 0
+    outcomes = await load_outcomes(state.store, user.unpaid_withdrawals)
+    return sum(outcome.transaction.amount_minor for outcome in outcomes.values() if outcome.is_committed)
+
+
 async def load_closures(account: str, state: GatewayState) -> Series:
     """Return the attempts at closing an account. The owner's later requests continue the same series."""
     series = Series.of_row_id(f"close {account}")
@@ -72,6 +80,12 @@ def require_own_login(user: User) -> None:
             f"{user.name} logs in at {user.identity.provider}: secure the account, and enable the user once that"
             " login is safe again"
         )
+
+
+async def require_owed(user: User, paid_minor: int, state: GatewayState) -> None:
+    """Raise `FailedPrecondition` unless a user is owed exactly ``paid_minor``."""
+    if paid_minor != await load_owed_minor(user, state):
+        raise FailedPrecondition(f"{user.name} is not owed this amount, or has been paid: {_START_AGAIN}")
 
 
 async def load_subject(request: KeyedRequest, state: GatewayState) -> tuple[User, KeyUse]:
@@ -225,7 +239,7 @@ async def _list_offboarding(
         _step("Disable the login", is_done=record is not None),
         *withdrawals,
         *closures,
-        _step("Erase the name", is_done=_is_finished(record)),
+        _step("Erase the name, unless money is owed", is_done=_is_finished(record)),
     ]
 
 

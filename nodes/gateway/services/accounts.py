@@ -13,12 +13,14 @@ from nodes.core.follow_ons import void_of
 from nodes.core.kinds import RESERVATIONS
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Kind, Transaction
 from nodes.gateway.actions.submitter import Submitter, actor_of
+from nodes.gateway.batch import GatewayState
 from nodes.gateway.codecs.operator import parse_change, parse_order
 from nodes.gateway.codecs.payments import payment_to_proto, rejection_error
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.balances import list_banks_of
 from nodes.gateway.queries.lookup import find_original, parse_id
 from nodes.gateway.queries.reversals import explain_decline, find_reversal
+from nodes.gateway.queries.user_tasks import load_owed_minor
 from nodes.gateway.queries.views import encode_payments
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import invalid_fields
@@ -47,7 +49,7 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
         return pb.ChangeAccountResponse(payment=decided, replayed=answer.replayed)
 
     async def _erase_name_after(self, closure: Transaction) -> None:
-        """Erase the owner's display name and contact, unless another of their accounts may still be open."""
+        """Erase the owner's display name and contact, unless another account may be open or money is owed."""
         user = closure.payer
         if not await self._engine.query(lambda state: state.store.registry.load_display_rows([user])):
             return
@@ -56,8 +58,14 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
         remaining.update(
             balance.account for balance in page.accounts if balance.status != payment_pb2.ACCOUNT_STATUS_CLOSED
         )
+
+        async def erase(state: GatewayState) -> None:
+            owner = (await state.store.registry.load_users([user])).get(user)
+            if not (owner and await load_owed_minor(owner, state)):
+                await erase_display_names(state.store, [user], clock.now_us())
+
         if remaining <= {f"{user}@{closure.payer_bank}"}:
-            await self._engine.query(lambda state: erase_display_names(state.store, [user], clock.now_us()))
+            await self._engine.query(erase)
 
     async def VoidAuthorization(
         self, request: pb.VoidAuthorizationRequest, context: Context

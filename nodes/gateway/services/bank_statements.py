@@ -3,8 +3,8 @@
 An import records all of its transfers in one commit, then orders the deposits, and last closes the records of the
 credited transfers. Wherever it stops, each recorded transfer therefore has a deposit or is in the unmatched list.
 
-An import also retries the declined deposits whose accounts it names. The `Funder` limits a proposal to the declines
-that preceded it, so finishing a proposal never retries a decline that its approver has not seen.
+An import also retries the declined deposits whose accounts it names. The `Funder` limits a proposal to the
+declines that preceded it, so finishing a proposal never retries a decline that its approver has not seen.
 """
 
 import asyncio

@@ -5,6 +5,8 @@
     ADD_CASHIER     add the user            open the account, deposit       create a link
     OFFBOARD        lock the user           withdraw, close the accounts    disable the user, erase the name
 
+A leaver who is owed money keeps the name, so that staff can pay her. They erase it when they record the payment.
+
 The first commit marks the request's fingerprint as partial, and only the last commit stores it in full. Until
 then, a repeat of the request needs an approval like a new request, and skips the steps that are done. The link
 comes last, because its secrets exist only in the response.
@@ -33,6 +35,7 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.codecs import admin as codec
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries import user_tasks as tasks
+from nodes.gateway.registry.idempotency import KeyUse
 from nodes.gateway.services.activation import invite
 from nodes.rpc.context import Caller, current_caller
 from nodes.rpc.errors import Aborted, FailedPrecondition, ResourceExhausted, Unavailable
@@ -50,6 +53,16 @@ def after_first_commit() -> Iterator[None]:
         raise Unavailable(f"some steps are left, because {cause}") from error
     except FailedPrecondition as error:
         raise Aborted(f"some steps are left, because {error.message}") from error
+
+
+def _expect_withdrawals(user: User, request: pb.OffboardUserRequest, use: KeyUse) -> User:
+    """Return the user with the withdrawals of a departure listed as unpaid. A cashier is not owed her float."""
+    assert use.fingerprint is not None
+    if user.merchant and user.merchant.is_cashier:
+        return user
+    banks = [bank for bank, minor in codec.balances_from_proto(request.balances).items() if minor]
+    row_ids = (tasks.withdrawal_row_id(use.fingerprint, f"{user.name}@{bank}") for bank in banks)
+    return replace(user, unpaid_withdrawals=tuple(sorted({*user.unpaid_withdrawals, *row_ids})))
 
 
 class UserTasks:
@@ -124,7 +137,8 @@ class UserTasks:
         """Stop the user from spending. Unlike the later steps, this one can be undone by enabling the user."""
         old, use = await tasks.load_subject(request, state)
         if not (use.earlier or use.begun):
-            new = replace(rules.lock(old, clock.now_us()), fingerprint=use.partial_fingerprint)
+            new = _expect_withdrawals(rules.lock(old, clock.now_us()), request, use)
+            new = replace(new, fingerprint=use.partial_fingerprint)
             await self._commit(state, caller, why, old, new)
 
     async def _close(self, name: str, bank: str, why: tuple[str, str]) -> None:
@@ -145,10 +159,14 @@ class UserTasks:
         old, use = await tasks.load_subject(request, state)
         if use.earlier:
             return old
-        new = replace(rules.set_disabled(old, is_disabled=True), fingerprint=use.fingerprint)
+        # Release 3.1.0 may have begun the task, without listing its withdrawals.
+        new = _expect_withdrawals(rules.set_disabled(old, is_disabled=True), request, use)
+        new, names = replace(new, fingerprint=use.fingerprint), dict[str, str]()
+        if not await tasks.load_owed_minor(new, state):
+            new, names = replace(new, unpaid_withdrawals=()), {new.name: ""}
         self._access.authenticator.require_current(caller)
         registry = self._access.registry
-        return (await registry.commit_users(state, caller, why, [(old, new)], {}, display_names={new.name: ""}))[0]
+        return (await registry.commit_users(state, caller, why, [(old, new)], {}, display_names=names))[0]
 
     async def _commit(
         self, state: GatewayState, caller: Caller, why: tuple[str, str], old: User, new: User

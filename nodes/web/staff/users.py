@@ -38,18 +38,28 @@ router = APIRouter(prefix="/users")
 
 @router.get("")
 async def list_users(
-    request: Request, console: CurrentConsole, session: CurrentSession, q: str = "", after: str = ""
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    q: str = "",
+    after: str = "",
+    owed: bool = False,
 ) -> Response:
-    """Show a page of the users whose names or contacts contain the words of ``q``. ``after`` is a page token."""
+    """Show a page of the users whose names or contacts contain the words of ``q``. ``after`` is a page token.
+
+    With ``owed``, show only the leavers who have not been paid yet.
+    """
     user, bank = split_account(q) or ("", "")
     text = user if bank in console.config.banks else q  # Otherwise it may be part of an email address.
-    query = pb.ListUsersRequest(search=text, page_size=_PAGE_SIZE, page_token=after)
+    query = pb.ListUsersRequest(search=text, page_size=_PAGE_SIZE, page_token=after, only_owed=owed)
     try:
         listed = await session.call(console, lambda gateway: gateway.admin.ListUsers, query)
     except InvalidArgument as error:
         return page(request, "users.html.j2", 400, q=q, error=error.message)
-    next_query = listed.next_page_token and urlencode({"q": q, "after": listed.next_page_token})
-    return page(request, "users.html.j2", q=q, after=after, users=listed.users, next_query=next_query)
+    next_query = listed.next_page_token and urlencode(
+        {"q": q, "after": listed.next_page_token} | ({"owed": "1"} if owed else {})
+    )
+    return page(request, "users.html.j2", q=q, after=after, owed=owed, users=listed.users, next_query=next_query)
 
 
 async def find_user(console: Console, session: Session, name: str) -> pb.User | None:
@@ -72,6 +82,7 @@ class _Change(BaseModel):
         "limits",
         "role",
         "open",
+        "paid",
         "end-sessions",
         "merchant",
         "no-merchant",
@@ -86,6 +97,8 @@ class _Change(BaseModel):
     origins: str = ""
     """The merchant's origins, separated by white space."""
     is_cashier: bool = False
+    paid_minor: int = Field(0, ge=0, lt=2**63)
+    """What a leaver has been paid."""
 
     @property
     def openings(self) -> dict[str, str]:
@@ -200,6 +213,7 @@ class _Order(_Change):
     reason: str = ""
     operator_password: SecretStr = SecretStr("")
     keep_mandates: bool = False
+    keep_name: bool = False
     display_name: str = ""
     """Only the confirmation form asks for the name, because a proxy may log the query of the first request."""
     contact: str = ""
@@ -217,7 +231,7 @@ async def change_user(
 
     On success, a receipt replaces the form. Otherwise only the form's message is replaced.
     """
-    if not order.verb:
+    if not order.verb or (order.verb == "paid" and not order.paid_minor):
         raise InvalidArgument("the form does not say what to change")
     try:
         fields, arguments = await _translate(console, name, order)
@@ -241,6 +255,8 @@ async def change_user(
     if user.name == session.user and not user.sessions:
         session.has_ended = True  # at once, and so that an outage does not revive it
         return load_page("/login")
+    if order.verb == "paid":  # No command does the same.
+        return load_page(f"/users/{user.name}")
     verb, *options = arguments
     command = shlex.join(
         ["./cluster", "user", verb, name, *options, "--reason", order.reason, "--by", session.user]
@@ -280,6 +296,8 @@ async def _translate(console: Console, name: str, order: _Order) -> tuple[dict[s
         await _refuse_demo_password(console, name)
     flags = {"invite": {"invite": True}, "disable": {"is_disabled": True}, "enable": {"is_disabled": False}}
     fields |= flags.get(order.verb, {})
+    if order.verb == "paid":
+        fields |= {"paid_minor": order.paid_minor} | ({} if order.keep_name else {"display_name": ""})
     for field, option, is_set in (
         ("remove_merchant", "--no-merchant", order.verb == "no-merchant"),
         ("end_sessions", "--end-sessions", order.verb == "end-sessions"),

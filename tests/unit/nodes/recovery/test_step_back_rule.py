@@ -63,6 +63,7 @@ from tests.support.timing import Clock
 pytestmark = pytest.mark.slow
 
 ALLOWS_NOTHING = {"name", "credential_version", "changed_at_us", "changed_by", "set_at_us", "fingerprint"}
+ALLOWS_NOTHING |= {"unpaid_withdrawals"}
 """The fields of `User` that are mere bookkeeping."""
 
 CEILING_MINOR = 20_000

@@ -365,7 +365,7 @@ EXAMPLES = {
         _USER_VARIANTS
         | {"name": "alice", "invite": None, "is_disabled": False}
         | dict.fromkeys(("end_sessions", "remove_merchant"), True)
-        | {"keep_mandates": True, "remove_passkeys": REFUSED}
+        | {"keep_mandates": True, "remove_passkeys": REFUSED, "paid_minor": 7}
         | dict.fromkeys(("remove_per_payment_limit", "remove_per_day_limit"), True),
     ),
     "SecureUser": ({"name": "bob", **AS_DAVE}, {"name": "alice", "reason": "another", "invite": True}),
@@ -467,6 +467,7 @@ async def test_every_field_that_takes_effect_changes_what_the_approver_reads(des
     hold.kind = TRANSACTION_KIND_PAYMENT
     monkeypatch.setattr("nodes.gateway.queries.proposal_text.find_prepared", AsyncMock(return_value=hold))
     monkeypatch.setattr("nodes.gateway.queries.proposal_text.check_balances", AsyncMock())
+    monkeypatch.setattr("nodes.gateway.queries.proposal_text.require_owed", AsyncMock())
 
     async def read(fields):
         if method.endswith("User"):

@@ -250,13 +250,54 @@ async def test_a_float_needs_a_cashier_an_account_and_a_key(desk, fields):
 # -- a member leaves ------------------------------------------------------------
 
 
-async def test_one_proposal_withdraws_closes_disables_and_erases(desk, bank):
+async def owed(desk):
+    users = await desk.gateway.users(only_owed=True)
+    return [(user.name, user.display_name, user.contact, user.owed_minor) for user in users.values()]
+
+
+async def test_a_leaver_keeps_his_name_until_two_operators_record_that_he_has_been_paid(desk, bank):
+    await desk.gateway.change("bob", display_name="Bob Roy", contact="bob@example.org")
+    await approve(desk, "OffboardUser", LEAVE)
+    await desk.gateway.change("bob", limits={"per_day_minor": 1})
+    paid = {"name": "bob", "paid_minor": OPENING_MINOR, "display_name": "", **AS_DAVE}
+    with pytest.raises(FailedPrecondition, match="not owed"):
+        await desk.call(desk.dave, "ChangeUser", **paid | {"paid_minor": 1})
+    proposal = await desk.propose("ChangeUser", **paid)
+    assert any("₹10.00" in detail.text for detail in proposal.details)
+    assert await owed(desk) == [("bob", "Bob Roy", "bob@example.org", OPENING_MINOR)]
+    await desk.call(desk.olga, "AcceptProposal", id=proposal.id)
+    bob = (await desk.gateway.users())["bob"]
+    assert (bob.display_name, bob.contact, bob.owed_minor, await owed(desk)) == ("", "", 0, [])
+
+
+@pytest.mark.parametrize("is_cashier", [False, True])
+async def test_a_leaver_who_is_owed_nothing_is_erased_at_once(desk, bank, is_cashier):
+    await desk.gateway.change("bob", display_name="Bob Roy", merchant={"name": "Desk", "is_cashier": is_cashier})
+    await desk.require(second_approver=False)
+    if not is_cashier:
+        await change_account(desk, payment_pb2.TRANSACTION_KIND_WITHDRAWAL, OPENING_MINOR)
+    request = LEAVE if is_cashier else LEAVE | {"balances": [{"bank": "HDFC"}]}
+    bob = (await desk.call(desk.dave, "OffboardUser", **request)).user
+    assert (bob.display_name, await owed(desk)) == ("", [])
+
+
+async def test_an_interrupted_departure_stays_owed_if_the_account_is_closed_by_hand(desk, bank, monkeypatch):
+    await desk.gateway.change("bob", display_name="Bob Roy")
+    await desk.require(second_approver=False)
+    interrupt(monkeypatch, UserTasks, "_close")
+    with pytest.raises(Unavailable):
+        await desk.call(desk.dave, "OffboardUser", **LEAVE)
+    await change_account(desk, payment_pb2.TRANSACTION_KIND_CLOSE, 0)
+    assert await owed(desk) == [("bob", "Bob Roy", "", OPENING_MINOR)]
+
+
+async def test_one_proposal_withdraws_closes_and_disables(desk, bank):
     proposal = await desk.propose("OffboardUser", **LEAVE)
     assert "₹10.00" in proposal.title
     assert (await load(desk, "bob")).is_enabled
     assert (await desk.call(desk.olga, "AcceptProposal", id=proposal.id)).proposal.state == pb.PROPOSAL_STATE_DONE
     bob = (await desk.call(desk.dave, "OffboardUser", **LEAVE)).user
-    assert (bob.is_disabled, bob.display_name, bob.task.is_finished) == (True, "", True)
+    assert (bob.is_disabled, bob.task.is_finished) == (True, True)
     assert (await moved(desk, Kind.WITHDRAWAL), await moved(desk, Kind.CLOSE)) == ([OPENING_MINOR], [0])
     assert ["₹10.00" in step.note for step in bob.task.steps if step.note] == [True]
     assert await progress(desk, "OffboardUser", LEAVE) == [DONE] * 4
@@ -294,6 +335,7 @@ async def test_nobody_is_told_to_pay_if_the_member_spends_at_the_last_moment(des
         await desk.call(desk.dave, "OffboardUser", **LEAVE)
     assert await progress(desk, "OffboardUser", LEAVE) == [DONE, DECLINED, LEFT, LEFT]
     assert "₹" not in (await desk.gateway.users())["bob"].task.steps[1].note
+    assert await owed(desk) == []
 
 
 @pytest.mark.parametrize(("step", "closure"), [("_close", LEFT), ("_erase", DONE)])
@@ -318,6 +360,7 @@ async def test_money_that_arrives_after_the_withdrawal_needs_a_new_request(desk,
     assert await moved(desk, Kind.WITHDRAWAL) == [OPENING_MINOR]
     assert (await desk.call(desk.dave, "OffboardUser", **LEAVE | {"idempotency_key": "new"})).user.task.is_finished
     assert await moved(desk, Kind.WITHDRAWAL) == [OPENING_MINOR] * 2
+    assert (await desk.gateway.users())["bob"].owed_minor == 2 * OPENING_MINOR
 
 
 async def test_the_approver_is_warned_of_a_departure_that_was_begun_before(desk, bank, monkeypatch):
