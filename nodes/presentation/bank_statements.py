@@ -27,6 +27,8 @@ _NODES_MAX = 1_000_000
 """Each tag and each attribute needs memory, however few bytes it has. Empty tags and attributes count twice."""
 _PROLOG_BYTES_MAX = 65_536
 _TEXT_MAX, _NAME_MAX = 1000, 140
+_RAW_TEXT_MAX = 100_000
+"""Splitting a text into words needs twenty times its size in memory."""
 _FORMAT = re.compile(r"([a-z]{4}\.[0-9]{3})\.[0-9]{3}\.[0-9]{2}")
 _DECIMAL = re.compile(r"\+?([0-9]+\.?[0-9]*|\.[0-9]+)")
 _PART_AMOUNTS = "Amt", "AmtDtls/TxAmt/Amt", "AmtDtls/CntrValAmt/Amt", "AmtDtls/InstdAmt/Amt"
@@ -243,5 +245,5 @@ def _text(element: _Element, *paths: str) -> str:
 
 def _clean(text: str) -> str:
     """Return one line with single spaces, and without the characters that could disguise text on a screen."""
-    text = " ".join(text.split())
+    text = " ".join(text[:_RAW_TEXT_MAX].split())
     return text if text.isprintable() else " ".join("".join(filter(str.isprintable, text)).split())

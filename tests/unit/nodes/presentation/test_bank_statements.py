@@ -1,6 +1,7 @@
 """A camt.053 file yields exactly the transfers that the bank booked, or an error."""
 
 import os
+import tracemalloc
 from decimal import Decimal
 from pathlib import Path
 
@@ -234,6 +235,16 @@ def test_a_malformed_or_hostile_file_is_refused(case):
     data, message = REFUSED[case]
     with pytest.raises(ValueError, match=message):
         read_bank_statement(data)
+
+
+def test_a_text_of_very_many_words_needs_little_memory():
+    data = file_of(entry(detail("ab " * 1_000_000)))
+    tracemalloc.start()
+    try:
+        read_bank_statement(data)
+        assert tracemalloc.get_traced_memory()[1] < 5 * len(data)
+    finally:
+        tracemalloc.stop()
 
 
 def test_a_huge_file_is_refused():
