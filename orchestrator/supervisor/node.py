@@ -114,15 +114,12 @@ class RemoteNode:
 class ManagedNode:
     """A node whose process the daemon starts, stops and restarts."""
 
-    def __init__(
-        self, spec: NodeSpec, plan: Plan, monitor: HealthMonitor, record: RecordEvent, lifeline_fd: int
-    ) -> None:
+    def __init__(self, spec: NodeSpec, plan: Plan, monitor: HealthMonitor, record: RecordEvent) -> None:
         self.spec = spec
         self._plan = plan
         self._output = plan.folder.logs / f"{spec.name}.stderr"
         self._monitor = monitor
         self._record = record
-        self._lifeline_fd = lifeline_fd
         self._node = NodeState()
         self._timer: asyncio.TimerHandle | None = None
         self._starts = 0
@@ -330,15 +327,13 @@ class ManagedNode:
         self._instance = str(uuid4())
         self._starts += 1
         self._health = Health()
-        command = [*self.spec.command, "--instance", self._instance, "--lifeline-fd", str(self._lifeline_fd)]
+        command = [*self.spec.command, "--instance", self._instance]
         kind = Postmaster if self.spec.data else ChildProcess
         try:
             failpoint("supervisor.spawn.before-exec")
             self._copies = CredentialCopies(self.spec.copies)
             self._copies.update()
-            self._process = kind(
-                command, output=self._output, lifeline_fd=self._lifeline_fd, variables=self.spec.variables
-            )
+            self._process = kind(command, output=self._output, variables=self.spec.variables)
         except OSError as error:
             message = f"{error.strerror}: {error.filename or command[0]}"
             self._apply(Exited(None, message))

@@ -58,7 +58,7 @@ class Rig:
         monkeypatch.setattr(node_module, "ChildProcess", self._spawn)
         monkeypatch.setattr(node_module, "_now_s", lambda: asyncio.get_running_loop().time() + self.skipped_s)
         plan = Plan(str(root), [SPEC], POLICY, [], [])
-        self.node = ManagedNode(SPEC, plan, self, lambda _, event, *__: self.events.append(event), -1)
+        self.node = ManagedNode(SPEC, plan, self, lambda _, event, *__: self.events.append(event))
 
     def _spawn(self, command, **_):
         if self.spawn_errors:

@@ -3,12 +3,13 @@
 import asyncio
 import os
 import signal
+import subprocess
 import sys
 
 import psutil
 import pytest
 
-from orchestrator.supervisor.process import OUTPUT_MAX_BYTES, ChildProcess, HelperProcess, Lifeline, trim_output
+from orchestrator.supervisor.process import OUTPUT_MAX_BYTES, ChildProcess, HelperProcess, trim_output
 from tests.support.processes import is_alive, open_descriptors
 from tests.support.timing import until, wait_until
 
@@ -23,13 +24,8 @@ def output(tmp_path):
 
 
 @pytest.fixture
-def lifeline(closed_at_end):
-    return closed_at_end(Lifeline())
-
-
-@pytest.fixture
-def spawn(output, lifeline):
-    return lambda command: ChildProcess(command, output=output, lifeline_fd=lifeline.read_fd)
+def spawn(output):
+    return lambda command: ChildProcess(command, output=output)
 
 
 def python(code):
@@ -100,7 +96,7 @@ async def test_the_process_group_ends_with_its_leader(spawn):
     wait_until(lambda: not is_alive(grandchild), "the grandchild has exited")
 
 
-async def test_a_child_inherits_only_its_two_pipes_and_no_password(spawn, lifeline, monkeypatch):
+async def test_a_child_inherits_only_its_two_pipes_and_no_password(spawn, monkeypatch):
     monkeypatch.setenv("CLUSTER_PASSWORD", "alice123")
     with open(os.devnull) as secret:  # noqa: ASYNC230, PTH123
         os.set_inheritable(secret.fileno(), True)
@@ -109,14 +105,35 @@ async def test_a_child_inherits_only_its_two_pipes_and_no_password(spawn, lifeli
         )
     await exit_code(process)
     descriptors, password = process.last_lines(2)
-    # The fifth descriptor is that of the listing itself.
-    assert (len(descriptors.split()), str(lifeline.read_fd) in descriptors.split(), password) == (6, True, "None")
+    # One descriptor is that of the listing itself.
+    assert (len(descriptors.split()), password) == (6, "None")
 
 
-def test_a_spawn_does_not_recreate_a_cluster_folder_that_was_moved(lifeline, tmp_path):
+async def test_a_child_cannot_reach_the_lifeline_of_another(spawn, output):
+    lifeline = "import os, sys; fd = int(sys.argv[2]); "
+    victim = spawn(python(f"{lifeline} print(flush=True); os.read(fd, 1)"))
+    await until(output.read_text)
+    assert await exit_code(spawn(python(f"{lifeline} open(f'/dev/fd/{{fd}}', 'w').write('x')"))) == 0
+    victim.terminate()
+    assert await exit_code(victim) == -signal.SIGTERM
+
+
+def test_a_child_reads_the_end_of_its_lifeline_when_its_parent_dies(output):
+    child = python("import os, sys; print(os.read(int(sys.argv[2]), 1))")
+    parent = (
+        "import os, pathlib; from orchestrator.supervisor.process import ChildProcess;"
+        f"ChildProcess({child}, output=pathlib.Path({str(output)!r})); os._exit(0)"
+    )
+    subprocess.run([sys.executable, "-c", parent], check=True)
+    wait_until(lambda: output.read_text() == "b''\n", "the end of the lifeline")
+
+
+def test_a_spawn_does_not_recreate_a_cluster_folder_that_was_moved(tmp_path):
+    descriptors = open_descriptors()
     with pytest.raises(FileNotFoundError):
-        ChildProcess(["true"], output=tmp_path / "moved/logs/HDFC.stderr", lifeline_fd=lifeline.read_fd)
+        ChildProcess(["true"], output=tmp_path / "moved/logs/HDFC.stderr")
     assert not (tmp_path / "moved").exists()
+    assert open_descriptors() <= descriptors
 
 
 async def test_the_last_lines_are_those_of_this_run(spawn, output):
