@@ -17,6 +17,8 @@ PAYMENT = "alice@HDFC", "bob@ICICI", "1.00", "INR"
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     with RunningCluster(tmp_path_factory.mktemp("clocks"), is_test=True, is_web=True, has_sbi=False) as running:
+        with (running.folder / "cluster.yaml").open("a") as config:
+            config.write("max_clock_offset: 10s\n")
         running.run("up")
         running.run("user", "set", "bob", "--merchant", "Bob's Shop")
         yield running
@@ -102,6 +104,13 @@ def test_a_bank_with_a_wrong_clock_delays_only_its_own_payments(cluster):
 def test_a_web_process_with_a_wrong_clock_is_named_and_keeps_serving(cluster, process):
     with wrong_clock(cluster, process, "400d"):
         assert cluster.nodes()[process].is_ready
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("process", ["gateway", "HDFC", "api", "console"])
+def test_each_process_tolerates_only_the_offset_in_cluster_yaml(cluster, process):
+    with wrong_clock(cluster, process, "20s"):
+        pass
 
 
 def test_leaders_with_wrong_clocks_yield_to_their_replicas(tmp_path):

@@ -41,6 +41,7 @@ http {
 class Host(NamedTuple):
     folder: Path
     port: int
+    plain_port: int
     tls: ssl.SSLContext
 
     def run(self, *arguments, **options):
@@ -89,12 +90,12 @@ def host(tmp_path_factory):
         f"--staff-public-url=https://staff.campus.example:{port}",
     )
     call(folder, *INIT, *urls).check_returncode()
-    site = (folder / "host/payments.conf").read_text()
+    site, plain_port = (folder / "host/payments.conf").read_text(), reserve_port()
     for pattern, replacement in {
         r"/etc/letsencrypt/\S+/fullchain.pem": f"{folder}/certs/api/api.crt",
         r"/etc/letsencrypt/\S+/privkey.pem": f"{folder}/certs/api/api.key",
         r"listen \[::\].*": "",
-        "listen 80;": f"listen {reserve_port()};",
+        "listen 80;": f"listen {plain_port};",
         "listen ": "listen 127.0.0.1:",
     }.items():
         site = re.sub(pattern, replacement, site)
@@ -102,7 +103,7 @@ def host(tmp_path_factory):
     (proxy / "nginx.conf").write_text(NGINX)
     try:
         call(folder, "up").check_returncode()
-        host = Host(folder, port, ssl.create_default_context(cafile=folder / "certs/ca/ca.crt"))
+        host = Host(folder, port, plain_port, ssl.create_default_context(cafile=folder / "certs/ca/ca.crt"))
         host.run("user", "add", "anna", "--invite", "--account", "UNI", "--merchant", "Anna's Stall")
         with started(["nginx", "-p", proxy, "-c", "nginx.conf", "-e", "stderr"], proxy):
             wait_until((proxy / "nginx.pid").exists, "nginx listens")
@@ -153,6 +154,56 @@ def test_floods_from_one_address_leave_the_site_working_for_another(host, member
         responses = pool.map(load_page, range(600))
         assert_is_served(member)
         assert set(responses) == {b"HTTP/1.1 200"}
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("path", "source"), [("/livez", "127.0.0.68"), ("/static/missing", "127.0.0.69")])
+def test_a_flood_of_requests_beyond_the_queue_is_dropped(host, path, source):
+    def is_dropped(connection):
+        with suppress(OSError):
+            return not connection.recv(12)
+        return True
+
+    def flood():
+        with ExitStack() as stack:
+            # The requests end only when all connections are open, so that they arrive together.
+            connections = [stack.enter_context(host.send(source, f"GET {path} HTTP/1.1\n")) for _ in range(700)]
+            for connection in connections:
+                connection.sendall(b"\n")
+            return any(map(is_dropped, reversed(connections)))
+
+    assert any(flood() for _ in range(3))
+
+
+@pytest.mark.ci
+def test_guessing_passwords_locks_out_only_the_guessers_address(host, member):
+    with host.browser("127.0.0.70") as guesser:
+
+        def log_in(password, number=0):
+            forged = {"X-Forwarded-For": f"192.0.2.{number}"}
+            return guesser.post("/login", data={"user": "anna", "password": password}, headers=forged).status_code
+
+        assert any(log_in("a wrong guess", number) == 429 for number in range(1, 30))
+    with host.browser("127.0.0.71") as stranger:  # Unlike the member's browser, it has no device cookie.
+        assert stranger.post("/login", data={"user": "anna", "password": PASSWORD}).status_code == 303
+
+
+@pytest.mark.ci
+@pytest.mark.usefixtures("member")
+def test_the_site_insists_on_https_and_on_secure_cookies(host):
+    with host.browser("127.0.0.72") as browser:
+        form = {"user": "anna", "password": PASSWORD}
+        assert browser.post("/login", data=form, headers={"Origin": "https://evil.example"}).status_code == 403
+        response = browser.post("/login", data=form)
+    assert "strict-transport-security" in response.headers
+    cookies = response.cookies.jar
+    assert {(each.name[:7], each.secure, each.has_nonstandard_attr("HttpOnly")) for each in cookies} == {
+        ("__Host-", True, True)
+    }
+    plain = httpx.get(
+        f"http://127.0.0.1:{host.plain_port}/a", headers={"Host": "pay.campus.example"}, trust_env=False
+    )
+    assert plain.headers["location"] == f"https://pay.campus.example:{host.port}/a"
 
 
 @pytest.mark.ci
@@ -231,6 +282,7 @@ def test_an_installed_unit_is_recognized_by_its_directory(tmp_path, monkeypatch)
     assert not deploy_host.find_installed_unit(ClusterFolder(tmp_path))
 
 
+@pytest.mark.ci
 def test_the_units_commands_take_over_a_running_cluster_and_restart_a_killed_one(tmp_path):
     call(tmp_path, *INIT).check_returncode()
     before, start = read_commands(tmp_path)

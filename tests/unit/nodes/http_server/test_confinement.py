@@ -1,4 +1,4 @@
-"""What a process can still read after it has confined itself. tests/e2e/test_confinement.py attacks real ones."""
+"""What a process can still read after it has confined itself. tests/e2e/test_safeguards.py attacks real ones."""
 
 import subprocess
 import sys
