@@ -625,15 +625,15 @@ def retire_bank(settings: RegistryChange, bank: str) -> RegistryChange:
 
 def describe_banks(old: Mapping[str, Bank], new: Mapping[str, Bank]) -> dict[str, str]:
     """Return a human-readable description of the change to each bank that was admitted, removed or modified."""
-    fields = {"address": "addresses", "net debit cap": "net_debit_cap_minor", "BIC": "bic"}
-    fields |= {"IBAN": "iban", "account holder": "account_holder", "top-up text": "top_up_text"}
+    labels = {"addresses": "address", "net_debit_cap_minor": "net debit cap", "bic": "BIC", "iban": "IBAN"}
+    labels["top_up_text"] = "top-up text"
     descriptions = dict.fromkeys(old.keys() - new.keys(), "removed") | dict.fromkeys(
         new.keys() - old.keys(), "admitted"
     )
     for name in old.keys() & new.keys():
         if changed := [
-            text
-            for text, attribute in fields.items()
+            labels.get(attribute, attribute.replace("_", " "))
+            for attribute in Bank.__struct_fields__
             if getattr(old[name], attribute) != getattr(new[name], attribute)
         ]:
             descriptions[name] = ", ".join(f"{text} changed" for text in changed)
