@@ -3,9 +3,11 @@
 The URLs contain passwords and tokens, so every message refers to a URL only by the number of its line.
 """
 
+import re
 from dataclasses import dataclass, field
 from hashlib import sha256
 from pathlib import Path
+from urllib.parse import quote, unquote
 
 TEMPLATE = """\
 # The URLs for alerts. Keep this file private, and check it with `cluster alerts test`.
@@ -15,6 +17,13 @@ TEMPLATE = """\
 # send_to: ntfys://ntfy.example.org/TOPIC
 # heartbeat: https://monitor.example.org/ping/TOKEN
 """
+_LOGIN = re.compile(r"(?P<scheme>\w+://)(?P<user>[^:/?#]*):(?P<password>[^/?#]*)@")
+_MAIL_URL = re.compile(
+    r"\w+://([^/?#]*@)?(\[[^\]]*\]|[^:/?#@]*)(:[0-9]+)?"  # the login, the host and the port
+    r"(/[^?#]*)?"  # the recipients
+    r"(\?[^=@#]*(=.*)?)?"  # the options
+)
+"""A password with a raw ``/``, ``?`` or ``#`` pushes the real host into the later parts, which rarely fit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,10 +61,32 @@ def read_alert_urls(path: Path) -> AlertUrls:
     for number, line in enumerate(map(str.strip, lines), 1):
         kind, _, url = (part.strip() for part in line.partition(":"))
         if kind in urls and "://" in url:
-            urls[kind].setdefault(url, AlertUrl(kind, number, url))
+            if fault := _diagnose_mail_login(url := _encode_login(url)):
+                problem = problem or f"line {number} of {path} is invalid: {fault}"
+            else:
+                urls[kind].setdefault(url, AlertUrl(kind, number, url))
         elif line and not line.startswith("#"):
             problem = problem or f"line {number} of {path} is invalid: write `send_to: URL` or `heartbeat: URL`"
     return AlertUrls(tuple(urls["send_to"].values()), tuple(urls["heartbeat"].values()), problem)
+
+
+def _encode_login(url: str) -> str:
+    """Percent-encode a user name and a password. Apprise would cut them at a colon, an at sign or a space."""
+    if not (login := _LOGIN.match(url)):
+        return url
+    user, password = (quote(part, safe="%!$&'()*+=") for part in login.group("user", "password"))
+    return f"{login['scheme']}{user}:{password}@{url[login.end() :]}"
+
+
+def _diagnose_mail_login(url: str) -> str:
+    """Return what to correct in a mail URL whose password would be sent wrongly, or an empty string."""
+    if not url.lower().startswith("mailto"):
+        return ""
+    if not _MAIL_URL.fullmatch(url):
+        return "write USER:PASSWORD@HOST, with `/` as %2F, `?` as %3F, `#` as %23 and `%` as %25 in the password"
+    if (login := _LOGIN.match(url)) and not unquote(login["user"] + login["password"]).isascii():
+        return "choose a mail user and a password of ASCII characters only, and write `%` in them as %25"
+    return ""
 
 
 def explain_silence(path: Path) -> str:

@@ -20,7 +20,7 @@ _CAUSES = {
     r"name or service|name resolution|nodename|no address": "the host name was not found",
     r"timed out": "the service did not respond",
     r"certificate.verify": "the service's certificate is not trusted",
-    r"authentication|\(535,|error=40[13]": "the service rejected the credentials",
+    r"authentication|\(535,|error=40[13]": "the service rejected the credentials, in which `%` is written as %25",
     r"error=404": "the service does not know this URL",
     r"error=\d{3}": "the service responded with an error",
 }
@@ -54,7 +54,9 @@ def _send_heartbeat(url: str) -> str:
     if not url.lower().startswith(("http://", "https://")):
         return "it is not an HTTP URL"
     trust = ssl.create_default_context()
-    response = httpx.get(url, timeout=_HEARTBEAT_TIMEOUT_S, follow_redirects=True, verify=trust)
+    response = httpx.get(url, timeout=_HEARTBEAT_TIMEOUT_S, follow_redirects=False, verify=trust)
+    if response.is_redirect:  # A login page would respond with 200, although no heartbeat has arrived.
+        return "the service responded with a redirect, which is not followed"
     return "" if response.is_success else f"the service responded with status {response.status_code}"
 
 

@@ -9,6 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 from aiosmtpd.controller import Controller
+from aiosmtpd.smtp import AuthResult
 
 from orchestrator.config.ports import reserve_port
 
@@ -22,6 +23,11 @@ class Mailbox:
         self.port = reserve_port()
         self.url = f"mailto://127.0.0.1:{self.port}?from=pay@example.org&to={SECRET}@example.org&format=text"
         self.messages: list[str] = []
+        self.logins: list[tuple[str, str]] = []
+
+    def _authenticate(self, *arguments: Any) -> AuthResult:
+        self.logins.append((arguments[-1].login.decode(), arguments[-1].password.decode()))
+        return AuthResult(success=True)
 
     async def handle_DATA(self, _server: object, _session: object, envelope: Any) -> str:
         mail = message_from_bytes(envelope.content, policy=policy.default)
@@ -30,7 +36,15 @@ class Mailbox:
 
     @contextmanager
     def running(self) -> Iterator["Mailbox"]:
-        controller = Controller(self, "127.0.0.1", self.port, server_hostname="localhost", ready_timeout=120)
+        controller = Controller(
+            self,
+            "127.0.0.1",
+            self.port,
+            server_hostname="localhost",
+            ready_timeout=120,
+            authenticator=self._authenticate,
+            auth_require_tls=False,
+        )
         controller.start()
         try:
             yield self
@@ -50,7 +64,7 @@ class Receiver:
         self.heartbeat_url = f"http://127.0.0.1:{self.port}/ping/{SECRET}"
         self.messages: list[str] = []
         self.heartbeats = self.attempts = 0
-        self.status = 200
+        self.status = self.heartbeat_status = 200
         self.is_awake = threading.Event()
         self.is_awake.set()
 
@@ -61,7 +75,7 @@ class Receiver:
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
                 receiver.heartbeats += 1
-                self.respond(200)
+                self.respond(200 if self.path == "/login" else receiver.heartbeat_status)
 
             def do_POST(self) -> None:
                 message = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
@@ -75,6 +89,7 @@ class Receiver:
 
             def respond(self, status: int) -> None:
                 self.send_response(status)
+                self.send_header("Location", "/login")
                 self.end_headers()
 
             def log_message(self, *_: object) -> None:
