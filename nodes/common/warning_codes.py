@@ -55,6 +55,15 @@ class WarningCode(StrEnum):
     BALANCE_CHECK_OVERDUE = auto()
     RENEWAL_OVERDUE = auto()
     REVOCATIONS_OUTDATED = auto()
+    SETTINGS_DIFFER = auto()
+    RESTART_NEEDED = auto()
+    START_WOULD_FAIL = auto()
+    PUBLIC_URL_FAILING = auto()
+    PUBLIC_CERTIFICATE_EXPIRING = auto()
+    DISK_FILLING = auto()
+    PROVIDER_FAILING = auto()
+    PASSKEYS_UNUSABLE = auto()
+    CHECK_FAILED = auto()
     BACKUP_FAILED = auto()
     BACKUP_MISSING = auto()
     BACKUP_OVERDUE = auto()
@@ -74,7 +83,7 @@ class WarningCode(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class NodeWarning:
-    """One warning. ``subject`` is the bank or the client that it concerns, or is empty if there is none."""
+    """One warning. ``subject`` is the bank, client, setting or disk that it concerns, or is empty."""
 
     code: WarningCode
     text: str

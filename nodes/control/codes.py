@@ -54,6 +54,7 @@ class EventCode(StrEnum):
     SUPERVISOR_STOPPED = "supervisor-stopped"
     PARENT_EXITED = "parent-exited"
     HEALTH_CHECKER_EXITED = "health-checker-exited"
+    INSPECTOR_EXITED = "inspector-exited"
     PROXY_EXITED = "proxy-exited"
     FILE_RECREATED = "file-recreated"
     APPLIED = "applied"

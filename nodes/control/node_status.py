@@ -212,6 +212,8 @@ class NodeStatus(Health):
     is_progressing: bool = False
     """Whether the process is starting, and is using the CPU to do so."""
     pid: int | None = None
+    instance_digest: str = ""
+    """The value by which a local process identifies itself at its public URL."""
     started_at: str | None = None
     starts: int = 0
     restarts: int | None = None

@@ -17,16 +17,21 @@ _BALANCE_CHECK_LIMIT_S = 60
 """How long the gateway's balance check may be unable to run before a warning. A delay after a start is normal."""
 _CONNECTING_S = 0.5
 """A bank counts a stream as open somewhat earlier than the gateway."""
-_OVERDUE_DAYS = 28
-"""If a remote bank's certificate has only this many days left, its renewal has been failing for two days."""
+RENEWAL_OVERDUE_DAYS = 28
+"""If a certificate has only this many days left, its renewal has been failing for two days."""
+_PUBLIC_SUBJECTS = frozenset(
+    {"console.public_url", "console.staff_public_url", "api.public_url", "staff"}
+    | {"databases", "logs", "commit log", "backups", "off-site copy", "temporary files", "configuration"}
+)
+"""The subjects other than banks that an alert may name. Each has its own alert, so that none hides another."""
 
 
 class Problem(NamedTuple):
-    """Something that needs attention. It may leave the cluster, so it consists only of a code and nodes' names."""
+    """Something that needs attention. It may leave the cluster, so it consists only of a code and fixed names."""
 
     node: str
     code: str
-    bank: str = ""
+    subject: str = ""
 
 
 def find_problems(nodes: Nodes, *, unsteady_s: float) -> Iterator[Problem]:
@@ -35,9 +40,9 @@ def find_problems(nodes: Nodes, *, unsteady_s: float) -> Iterator[Problem]:
     A process still counts as not serving for ``unsteady_s`` after a crash, so that a quick restart hides nothing.
     """
     node_of = {node.name: node.node for node in nodes}  # A warning stays the same problem after a failover.
-    banks = {node.node for node in nodes if node.role == "bank"}
+    subjects = _PUBLIC_SUBJECTS | {node.node for node in nodes if node.role == "bank"}
     for name, warning in find_warnings(nodes):
-        yield Problem(node_of[name], warning.code.value, warning.subject if warning.subject in banks else "")
+        yield Problem(node_of[name], warning.code.value, warning.subject if warning.subject in subjects else "")
     crashed = [
         node for node in nodes if node.restarts and node.started_at and seconds_since(node.started_at) < unsteady_s
     ]
@@ -55,6 +60,12 @@ def find_unavailable(nodes: Nodes) -> Nodes:
     # Followers are ready as long as they reach their leader, even if that cannot take payments.
     serving -= {node.node for node in nodes if is_leader(node) and not node.is_ready}
     return [node for node in nodes if node.node not in serving]
+
+
+def is_gateway_serving(nodes: Nodes) -> bool:
+    """Return whether the gateway serves users."""
+    is_waiting = any(node.role == "gateway" and node.has_warning(WarningCode.NOT_APPLIED) for node in nodes)
+    return not is_waiting and all(node.role != "gateway" for node in find_unavailable(nodes))
 
 
 def is_in_doubt_too_long(nodes: Nodes) -> bool:
@@ -160,7 +171,7 @@ def stale_credentials(node: NodeStatus, nodes: Nodes) -> Iterator[NodeWarning]:
     if node.state != "REMOTE" or not node.is_responding:
         return
     days = certificate_days(node)
-    if days is not None and days <= _OVERDUE_DAYS:
+    if days is not None and days <= RENEWAL_OVERDUE_DAYS:
         text = f"its certificate expires in {days} days and has not been renewed yet: run `cluster certs renew`"
         yield NodeWarning(WarningCode.RENEWAL_OVERDUE, text)
     known = node.certificate.get("revoked", {})

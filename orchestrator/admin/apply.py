@@ -23,7 +23,7 @@ from interbank.v1 import access_pb2
 from interbank.v1 import admin_pb2 as pb
 from nodes.common.errors import CommandError
 from nodes.common.waiting import Deadline, backoff_s
-from nodes.control.client import SupervisorNotRunning, SupervisorTimeout, fetch_nodes, wait_for_nodes
+from nodes.control.client import SupervisorNotRunning, SupervisorTimeout, fetch_nodes, send_command, wait_for_nodes
 from nodes.core.providers import STAFF
 from nodes.core.registry import NO_LIMITS, DeclaredUser
 from orchestrator.admin import demo_passwords
@@ -77,19 +77,13 @@ def apply_declarations(
     notes = (
         [] if has_users else [f"there is no {config.users.name} in this directory, so the users were not changed"]
     )
-    banks = pb.ApplyBanksRequest(currency=config.currency, actor=actor, start_id=start_id, dry_run=True)
-    if config.second_approver is not None:
-        banks.second_approver = config.second_approver
-    running = _running_banks(config)
-    for name in config.banks:
-        if name in running or name in starting:
-            banks.banks.append(_declare_bank(config, name))
-            if oidc := config.banks[name].oidc:
-                banks.providers.append(declare_provider(config, name, oidc))
-        else:
-            notes.append(f"{name} will be admitted once the supervisor has started it: run `cluster up`")
-    if config.staff_oidc:
-        banks.providers.append(declare_provider(config, STAFF, config.staff_oidc))
+    banks = declare_settings(config, actor, starting)
+    banks.start_id = start_id
+    notes += [
+        f"{name} will be admitted once the supervisor has started it: run `cluster up`"
+        for name in config.banks
+        if all(bank.name != name for bank in banks.banks)
+    ]
     users = Applied([], [])
     with connect_gateway(config) as gateway:
         response = gateway.apply_banks(banks)
@@ -115,8 +109,30 @@ def apply_declarations(
             banks.dry_run = False
             response = gateway.apply_banks(banks)
             banks.dry_run = True
+            with suppress(SupervisorNotRunning, SupervisorTimeout, CommandError):  # It would notice a bit later.
+                send_command(config.folder.control_socket, {"do": "applied"})
         notes += response.notes if dry_run else _wait_for_accounts(gateway, banks)
     return Applied([*users.changes, *response.changes], notes + users.notes, users.unapplied)
+
+
+def declare_settings(config: ClusterConfig, actor: str, starting: Collection[str] = ()) -> pb.ApplyBanksRequest:
+    """Return a dry run of all the settings that the gateway takes from cluster.yaml. Raises `CommandError`.
+
+    `cluster status` warns of whatever this request would change, so a new setting is watched once it is applied.
+    """
+    admitted = {*_running_banks(config), *starting}
+    return pb.ApplyBanksRequest(
+        banks=[_declare_bank(config, name) for name in config.banks if name in admitted],
+        providers=[
+            declare_provider(config, name, oidc)
+            for name, oidc in config.providers.items()
+            if name in admitted or name == STAFF
+        ],
+        currency=config.currency,
+        second_approver=config.second_approver,
+        actor=actor,
+        dry_run=True,
+    )
 
 
 def _refuse_demo_passwords_in_force(config: ClusterConfig) -> None:

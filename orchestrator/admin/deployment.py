@@ -1,15 +1,20 @@
 """Reads the status of a deployed cluster. It has no supervisor, so each process is queried directly."""
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 
+from interbank import ClientError
 from interbank.tls import Tls
+from nodes.common.errors import CommandError
 from nodes.common.warning_codes import NodeWarning, WarningCode
 from nodes.control.client import Nodes
 from nodes.control.node_status import Health, NodeSpec, NodeStatus
 from nodes.control.probes import check_once
 from nodes.core.process_names import WEB
+from nodes.presentation.status import is_gateway_serving
 from orchestrator.admin.client import load_operator_tls
+from orchestrator.admin.drift import check_applied_settings
 from orchestrator.config.topology import ClusterConfig, Member
 
 
@@ -23,7 +28,12 @@ def probe_nodes(config: ClusterConfig) -> Nodes:
     async def probe_all() -> Nodes:
         return await asyncio.gather(*(probe_member(config, member, tls) for member in members))
 
-    return asyncio.run(probe_all())
+    gateway, *others = nodes = asyncio.run(probe_all())
+    # An operator's directory may lack the providers' files, which `cluster doctor` reports.
+    with suppress(ClientError, CommandError):
+        if is_gateway_serving(nodes):
+            gateway = replace(gateway, warnings=[*gateway.warnings, *check_applied_settings(config)])
+    return [gateway, *others]
 
 
 def web_url(config: ClusterConfig, member: Member) -> str:

@@ -15,7 +15,7 @@ from nodes.common.hung_disk import within_timeout
 from nodes.core.process_names import GATEWAY
 from nodes.recovery.manifest import find_backups
 from orchestrator.admin.backup_history import BackupSummary, read_backup_history
-from orchestrator.admin.disks import find_existing
+from orchestrator.admin.disks import find_backup_directory, find_existing
 from orchestrator.config.field_types import SUPERVISED
 from orchestrator.config.paths import BACKUP_NAME_PATTERN
 from orchestrator.config.schema import KEEP_DEFAULT, KEEP_WHEN_SHIPPED
@@ -58,8 +58,9 @@ def measure_daily_growth(newest: BackupSummary, others: Sequence[BackupSummary])
     return growth_bytes * _DAY_US / span_us if span_us >= _SPAN_MIN_US and growth_bytes >= 0 else None
 
 
-def forecast_disks(config: ClusterConfig, directory: Path) -> Iterator[DiskForecast]:
-    """Yield the outlook for each local disk, or nothing if ``directory`` has no backup. Raises OSError."""
+def forecast_disks(config: ClusterConfig) -> Iterator[DiskForecast]:
+    """Yield the outlook for each local disk, or nothing if there is no backup. Raises OSError."""
+    directory = find_backup_directory(config)
     if not (backups := within_timeout(directory, partial(_measure_backups, config, directory))):
         return
     newest = next(iter(backups.values()))

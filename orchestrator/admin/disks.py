@@ -1,12 +1,16 @@
-"""Remembers where the backups are, and finds out whether they would survive the loss of the databases' disk."""
+"""Knows which disks the cluster uses, and whether the backups would survive the loss of the databases' disk."""
 
 import json
+import os
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from tempfile import gettempdir
 from typing import NamedTuple
 
 from nodes.common.errors import ConfigError
 from nodes.common.files import atomic_write
+from nodes.core.process_names import GATEWAY
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.field_types import SUPERVISED
 from orchestrator.config.paths import ClusterFolder
@@ -18,6 +22,32 @@ class BackupPlace(NamedTuple):
 
     directory: Path
     mount_point: Path
+
+
+def find_backup_directory(config: ClusterConfig) -> Path:
+    """Return the directory of the scheduled backups, or else that of the last backup, or else the default."""
+    last = read_backup_place(config.folder)
+    return config.backup_directory or (last.directory if last else config.folder.backups)
+
+
+def list_written_paths(config: ClusterConfig) -> Iterator[tuple[str, Path]]:
+    """Yield the purpose and the path of everything that the cluster writes, and that may have its own disk."""
+    folder = config.folder
+    yield "databases", folder.state
+    yield from (("databases", folder.database(node)) for node in config.stores)
+    servers = [ledger.data for ledger in config.example_ledgers.values()]
+    for data in [*servers, folder.postgres_data] if config.postgres else servers:
+        yield from (("databases", data), ("databases", data / "pg_wal"))
+    yield "logs", folder.logs
+    for member in config.members_of(GATEWAY):
+        if member.is_local:
+            yield "commit log", config.commit_log(member.name)
+    yield "backups", config.backup_directory or folder.backups
+    if config.offsite.startswith("/"):
+        yield "off-site copy", Path(config.offsite)
+    if config.backups:  # `gettempdir` would pass over a directory that is already full.
+        yield "temporary files", Path(os.environ.get("TMPDIR") or gettempdir())
+    yield "configuration", folder.root
 
 
 def is_beside_databases(config: ClusterConfig, path: Path) -> bool:

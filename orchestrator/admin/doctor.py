@@ -18,28 +18,30 @@ from interbank.names import is_user_name
 from interbank.sanitize import escape_unprintable
 from interbank.tls import CertificateError, check_key_permissions
 from interbank.v1.access_pb2 import ROLE_CUSTOMER, ROLE_OPERATOR
-from interbank.v1.admin_pb2 import CheckProviderRequest, ProviderFinding
+from interbank.v1.admin_pb2 import ProviderFinding
 from nodes.audit.unlisted import UnlistedAccount
 from nodes.common.errors import CommandError, ConfigError
 from nodes.common.hung_disk import within_timeout
 from nodes.common.lock import LockHeld, file_lock, is_held
-from nodes.common.outgoing_proxy import Proxy
 from nodes.common.platform import LANDLOCK_SIGNALS_VERSION, landlock_version
 from nodes.control.client import Nodes, SupervisorTimeout
 from nodes.core.process_names import CONSOLE, GATEWAY
-from nodes.core.providers import STAFF, VERIFIABLE_CLAIMS, FreshLogin, Provider
+from nodes.core.providers import VERIFIABLE_CLAIMS, FreshLogin, Provider
 from nodes.core.roles import Role
-from nodes.presentation.status import format_age, is_down, list_warnings
-from nodes.security.provider_check import DURATION_MAX_S, REDIRECT_URIS_MAX, Finding, check_provider
+from nodes.presentation.status import find_warnings, format_age, is_down, is_gateway_serving, list_warnings
+from nodes.security.provider_check import Finding, check_provider
 from nodes.storage.commit_log import list_set_aside
 from nodes.storage.errors import DatabaseError
 from orchestrator.admin import demo_passwords
 from orchestrator.admin.audit import find_unlisted_running, find_unlisted_stopped
-from orchestrator.admin.client import connect_gateway, load_operator_tls
+from orchestrator.admin.client import load_operator_tls
 from orchestrator.admin.disk_forecast import forecast_disks
+from orchestrator.admin.disk_space import check_disk_space
 from orchestrator.admin.disks import explain_misplaced_backups, is_beside_databases, read_backup_place
-from orchestrator.admin.drift import check_drift
+from orchestrator.admin.drift import check_applied_settings, check_drift
+from orchestrator.admin.logins import check_member_passkeys, list_redirect_uris, probe_provider
 from orchestrator.admin.providers import declare_provider
+from orchestrator.admin.public_urls import check_public_urls
 from orchestrator.admin.status import describe_nodes, exit_code, summarize
 from orchestrator.admin.users import has_served, is_running, list_users
 from orchestrator.config.alert_urls import explain_silence
@@ -62,8 +64,6 @@ from orchestrator.supervisor.shipments import has_restic
 
 DISK_FULL = 16 * 1024**2
 """The free disk space, in bytes, below which a node may soon be unable to commit."""
-_DISK_LOW = 1024**3
-_FULL_SOON_DAYS = 60
 _FORECAST_YEARS_MAX = 5
 _LEFTOVERS = ("*.before-recovery-*", "before-restore-*", "*.migrated", "replaced")
 """The names in state/ of what a recovery, or a restore or a migration of release 2.0, has replaced."""
@@ -170,9 +170,9 @@ def _check_disks(folder: ClusterFolder) -> Iterator[CheckResult]:
         detail = f"{free / 1024**3:.1f} GiB free at {path}"
         if not os.access(path, os.W_OK | os.X_OK):
             yield CheckResult("disk", "fail", f"{path} is not writable", "make it writable for your user")
-        elif free < _DISK_LOW:
+        elif free < DISK_FULL:
             advice = "free some disk space, because nodes stop serving and backups fail when their disk is full"
-            yield CheckResult("disk", "fail" if free < DISK_FULL else "warn", detail, advice)
+            yield CheckResult("disk", "fail", detail, advice)
         else:
             yield CheckResult("disk", "ok", detail)
 
@@ -218,25 +218,21 @@ def _check_backups(config: ClusterConfig) -> Iterator[CheckResult]:
 
 
 def _check_growth(config: ClusterConfig) -> Iterator[CheckResult]:
-    last, unknown = read_backup_place(config.folder), "cannot estimate when the disks will be full"
-    directory = config.backup_directory or (last.directory if last else config.folder.backups)
+    unknown = "cannot estimate when the disks will be full"
     try:
-        disks = list(forecast_disks(config, directory))
+        warnings = within_timeout(config.folder.root, lambda: list(check_disk_space(config)))
+        disks = list(forecast_disks(config))
     except OSError as error:
         yield CheckResult("growth", "warn", f"{unknown}: {error}", "repair or remount that disk")
         return
-    advice = "enlarge that disk, or move something off it, as docs/how-to/sizing.md describes"
-    for path, uses, spare_bytes, days in disks:
+    yield from (_from_message("growth", "warn", warning.text) for warning in warnings)
+    for path, uses, _, days in () if warnings else disks:
         name = f"the disk of {path} ({', '.join(uses)})"
-        if spare_bytes < 0:
-            detail = f"{name} lacks {format_size(-spare_bytes)} for the copies that are still to be made"
-            yield CheckResult("growth", "warn", detail, advice)
-        elif days is not None and days > 365 * _FORECAST_YEARS_MAX:
+        if days is not None and days > 365 * _FORECAST_YEARS_MAX:
             yield CheckResult("growth", "ok", f"{name} has room for more than {_FORECAST_YEARS_MAX} years")
         elif days is not None:
-            detail = f"{name} will be full around {datetime.now(UTC) + timedelta(days):%Y-%m-%d}"
-            is_soon = days < _FULL_SOON_DAYS
-            yield CheckResult("growth", "warn", detail, advice) if is_soon else CheckResult("growth", "ok", detail)
+            date = datetime.now(UTC) + timedelta(days)
+            yield CheckResult("growth", "ok", f"{name} will be full around {date:%Y-%m-%d}")
     if all(disk.days_left is None for disk in disks):
         yield CheckResult("growth", "ok", f"{unknown}, until two backups a day apart show the growth")
 
@@ -308,15 +304,10 @@ def _check_users(config: ClusterConfig) -> Iterator[CheckResult]:
 
 
 def _check_second_approver(config: ClusterConfig, nodes: Nodes) -> Iterator[CheckResult]:
-    """Check the ``second_approver`` setting in force, which follows cluster.yaml only after `cluster apply`."""
+    """Check that a second approver is required where that matters, and that there can be one."""
     reports = (node.counters for node in nodes if node.is_responding)
     in_force = next((counters["second_approver"] for counters in reports if "second_approver" in counters), None)
-    if None not in (in_force, config.second_approver) and in_force != config.second_approver:
-        detail = (
-            f"the gateway requires {'a' if in_force else 'no'} second approver, which does not match cluster.yaml"
-        )
-        yield CheckResult("approver", "warn", detail, "run `cluster apply --add-only`")
-    elif in_force or config.second_approver:
+    if in_force or config.second_approver:
         yield from _check_operators(config, is_up=in_force is not None)
     elif config.exposures or config.deployment:
         detail = (
@@ -388,22 +379,15 @@ def _check_passkeys(config: ClusterConfig) -> Iterator[CheckResult]:
     """Report users whose passkeys match no host name in cluster.yaml, and staff who lack a required passkey."""
     if config.deployment:  # `check_drift` does this for the others.
         yield from (_from_message("passkeys", "warn", message) for message in check_passkey_hosts(config))
-    locked_out, without_passkey, hosts = [], [], config.passkey_hosts
+    without_passkey = []
     with suppress(ClientError):  # `_check_nodes` reports a gateway that does not respond.
-        for user in list_users(config) if is_running(config) else ():
-            if user.is_disabled:
-                continue
-            if user.passkeys and not any(passkey.host in hosts for passkey in user.passkeys):
-                locked_out.append(user.name)
-            elif not user.passkeys and config.require_staff_passkeys and user.role != ROLE_CUSTOMER:
-                without_passkey.append(user.name)
-    if locked_out:
-        detail = (
-            "these users cannot log in or pay, because none of their passkeys is for a host name of the console:"
-            f" {_first_names(locked_out)}"
-        )
-        advice = "restore the previous host name in cluster.yaml, or run `cluster user invite NAME`"
-        yield CheckResult("passkeys", "warn", detail, advice)
+        if is_running(config):
+            yield from (_from_message("passkeys", "warn", found.text) for found in check_member_passkeys(config))
+            without_passkey = [
+                user.name
+                for user in (list_users(config) if config.require_staff_passkeys else ())
+                if not (user.is_disabled or user.passkeys or user.role == ROLE_CUSTOMER)
+            ]
     if without_passkey:
         detail = f"these operators and auditors have no passkey yet: {_first_names(without_passkey)}"
         advice = (
@@ -413,23 +397,16 @@ def _check_passkeys(config: ClusterConfig) -> Iterator[CheckResult]:
         yield CheckResult("passkeys", "warn", detail, advice)
 
 
-def _load_proxy(config: ClusterConfig) -> Proxy | None:
-    return Proxy.load(config.outgoing_proxy.url, config.proxy_credentials) if config.outgoing_proxy else None
-
-
 def _check_proxy(config: ClusterConfig) -> Iterator[CheckResult]:
     if not config.is_operator_copy:
         try:
-            _load_proxy(config)
+            config.load_proxy()
         except ConfigError as error:
             yield CheckResult("proxy", "fail", str(error), "the gateway cannot start until this is fixed")
 
 
 def _check_providers(config: ClusterConfig) -> Iterator[CheckResult]:
-    providers = {name: bank.oidc for name, bank in config.banks.items()} | {STAFF: config.staff_oidc}
-    for name, oidc in providers.items():
-        if oidc is None:
-            continue
+    for name, oidc in config.providers.items():
         label = f"the login provider of {name}"
         try:
             yield from _check_provider(config, name, oidc, label)
@@ -455,18 +432,11 @@ def _check_provider(config: ClusterConfig, name: str, oidc: OidcConfig, label: s
 
     If the gateway is running, it performs the test, because logins depend on its network route to the provider.
     """
-    declared, origins = declare_provider(config, name, oidc), config.console.origins if config.console else []
-    uris = [f"{origin}/login/{name}/callback" for origin in origins[:REDIRECT_URIS_MAX]]
     findings: Sequence[Finding | ProviderFinding]
     if is_running(config):
-        with connect_gateway(config) as gateway:
-            request = CheckProviderRequest(provider=declared, redirect_uris=uris)
-            response = gateway.check_provider(request, DURATION_MAX_S)
-        findings, place = response.findings, "the gateway"
-        if not response.is_applied:
-            detail = f"the gateway's settings for {label} differ from the settings in cluster.yaml"
-            yield CheckResult("providers", "warn", detail, "run `cluster apply --add-only`")
+        findings, place = probe_provider(config, name).findings, "the gateway"
     else:
+        declared, uris = declare_provider(config, name, oidc), list_redirect_uris(config, name)
         provider = Provider(
             name,
             oidc.issuer,
@@ -478,7 +448,7 @@ def _check_provider(config: ClusterConfig, name: str, oidc: OidcConfig, label: s
             fresh_login=FreshLogin(oidc.fresh_login),
             bypass_proxy=oidc.bypass_proxy,
         )
-        findings = asyncio.run(check_provider(provider, declared.client_secret, uris, _load_proxy(config)))
+        findings = asyncio.run(check_provider(provider, declared.client_secret, uris, config.load_proxy()))
         place = "this host"
     for finding in findings:
         yield CheckResult(
@@ -530,6 +500,7 @@ def _check_cluster(config: ClusterConfig) -> Iterator[CheckResult]:
     nodes = describe_nodes(folder)
     if not is_down(nodes):
         yield from _check_nodes(nodes)
+        yield from _check_service(config, nodes)
         yield from _check_accounts(config, find_unlisted_running)
         yield from _check_servers(config)
     elif missing := preflight.explain_missing_databases(config):
@@ -546,6 +517,20 @@ def _check_cluster(config: ClusterConfig) -> Iterator[CheckResult]:
     for message in check_drift(config, nodes):
         yield _from_message("configuration", "warn", message)
     yield from _check_second_approver(config, nodes)
+
+
+def _check_service(config: ClusterConfig, nodes: Nodes) -> Iterator[CheckResult]:
+    """Report what the inspector has not confirmed yet. `_check_nodes` reports the warnings that it has."""
+    known = {(warning.code, warning.subject) for _, warning in find_warnings(nodes)}
+    found = []
+    with suppress(ConfigError):  # `_check_proxy` reports the proxy's credentials.
+        found += [("public URLs", warning) for warning in check_public_urls(config, nodes)]
+    with suppress(ClientError, CommandError):  # Other checks report the gateway, and the providers' files.
+        if is_gateway_serving(nodes):
+            found += [("settings", warning) for warning in check_applied_settings(config)]
+    for check, warning in found:
+        if (warning.code, warning.subject) not in known:
+            yield _from_message(check, "warn", warning.text)
 
 
 def _check_deployment(config: ClusterConfig) -> Iterator[CheckResult]:

@@ -6,7 +6,10 @@ Each difference is reported as a message of the form ``problem: remedy``.
 from collections.abc import Iterator
 from contextlib import suppress
 
+from nodes.common.warning_codes import NodeWarning, WarningCode
 from nodes.control.client import Nodes, SupervisorNotRunning, fetch_supervisor
+from orchestrator.admin.apply import declare_settings
+from orchestrator.admin.client import connect_gateway
 from orchestrator.config.passkey_hosts import check_passkey_hosts
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.supervisor.planner import addable_banks, cluster_settings
@@ -18,8 +21,34 @@ _ADD = "run `cluster up` to start it while the other nodes keep running"
 def check_drift(config: ClusterConfig, nodes: Nodes) -> Iterator[str]:
     """Yield a message for each node or setting that differs. Most checks require a running supervisor."""
     yield from check_passkey_hosts(config)
-    if config.deployment:
-        return
+    if not config.deployment:
+        yield from check_restart_needed(config, nodes)
+
+
+def check_applied_settings(config: ClusterConfig) -> Iterator[NodeWarning]:
+    """Yield a warning for each change that `cluster apply` would make to the settings of the running gateway.
+
+    Raises `CommandError` and `interbank.ClientError`.
+    """
+    with connect_gateway(config) as gateway:
+        response = gateway.apply_banks(declare_settings(config, "supervisor"))
+    incident = "follow `docs/how-to/incident-response.md#the-operators-key`"
+    for change in response.changes:
+        text = (
+            f"its settings differ from cluster.yaml for {change.name} (an apply would log {change.description!r}):"
+            f" run `cluster apply --add-only` if you have edited that file, and otherwise {incident}"
+        )
+        yield NodeWarning(WarningCode.SETTINGS_DIFFER, text, change.name)
+    for name in sorted(config.banks.keys() & response.retired_banks):
+        text = (
+            f"it has retired {name}, which cluster.yaml still declares: run `cluster retire {name}` if that was"
+            f" intended, and otherwise {incident}"
+        )
+        yield NodeWarning(WarningCode.SETTINGS_DIFFER, text, name)
+
+
+def check_restart_needed(config: ClusterConfig, nodes: Nodes) -> Iterator[str]:
+    """Yield a message for each difference between cluster.yaml and what the supervisor has started."""
     running = {node.name: node for node in nodes}
     members = {member.name: member for member in config.members}
     for name, address in (

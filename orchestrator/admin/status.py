@@ -60,6 +60,17 @@ _SHIPMENT_WARNINGS = (
     WarningCode.SHIPMENT_OVERDUE,
     WarningCode.SAVED_KEYS_OUTDATED,
 )
+_INSPECTION_WARNINGS = (
+    WarningCode.SETTINGS_DIFFER,
+    WarningCode.RESTART_NEEDED,
+    WarningCode.START_WOULD_FAIL,
+    WarningCode.PUBLIC_URL_FAILING,
+    WarningCode.PUBLIC_CERTIFICATE_EXPIRING,
+    WarningCode.DISK_FILLING,
+    WarningCode.PROVIDER_FAILING,
+    WarningCode.PASSKEYS_UNUSABLE,
+    WarningCode.CHECK_FAILED,
+)
 _RENEWAL_DAYS = 30
 
 _WIDE_COLUMNS = ("address", "version")
@@ -124,7 +135,7 @@ def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
     gateway runs. After a recovery, or after an upgrade of a cluster with a long history, the gateway already
     serves while it rewrites its logs. A bank that has only just connected to the gateway has not had time to
     resolve the transactions that were in doubt when it stopped, or to take part in a balance check. A backup
-    that was missed or has failed is only now being made up.
+    that was missed or has failed is only now being made up. The inspector's warnings say nothing about the start.
     """
 
     def is_expected(warning: NodeWarning) -> bool:
@@ -135,6 +146,7 @@ def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
             WarningCode.TRANSACTION_LOG_BEHIND,
             WarningCode.ALERTS_FAILING,
             WarningCode.HEARTBEAT_FAILING,
+            *_INSPECTION_WARNINGS,
             *_BACKUP_WARNINGS,
             *_SHIPMENT_WARNINGS,
         )

@@ -400,6 +400,11 @@ class ClusterFolder:
         return self.state / "backup-place.json"
 
     @property
+    def disk_history(self) -> Path:
+        """The file in which the supervisor records the free space of each disk during the last days."""
+        return self.state / "disk-history.json"
+
+    @property
     def backup_lock(self) -> Path:
         """The lock that a backup holds while it writes into the directory from cluster.yaml."""
         return self.state / "backup.lock"

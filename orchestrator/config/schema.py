@@ -918,6 +918,11 @@ class ClusterSettings(Section):
     """The settings of the alerts. Write `alerts: {}` to use the default settings. A change takes effect when the
     cluster restarts. An export ignores this section. If you omit it, the supervisor sends no alerts.
     """
+    unchecked_urls: tuple[Annotated[str, AfterValidator(parse_public_url)], ...] = ()
+    """The public URLs that the supervisor does not fetch, such as `[https://staff.example.org]`. List a URL only
+    if this host cannot reach it, and monitor that URL by other means. A change needs no restart. The default is
+    `[]`.
+    """
     settlement: SettlementConfig = SettlementConfig()
     """The schedule on which the gateway closes settlement windows, such as `{close_at: "17:00"}` or
     `{close_every: month}`. By default, there is no schedule, and a window closes only when an operator closes it,

@@ -14,7 +14,9 @@ from interbank.names import (
 )
 from nodes.common.errors import CommandError
 from nodes.common.location import Location, LogLocation, PostgresLocation
+from nodes.common.outgoing_proxy import Proxy
 from nodes.core.process_names import API, CONSOLE, CUSTOMER_CONSOLE, GATEWAY, POSTGRES
+from nodes.core.providers import STAFF
 from orchestrator.config.field_types import (
     LOOPBACK_HOST,
     SUPERVISED,
@@ -28,6 +30,7 @@ from orchestrator.config.schema import (
     ConsoleConfig,
     GatewayConfig,
     NodeConfig,
+    OidcConfig,
     ProcessConfig,
     ServerConfig,
 )
@@ -109,6 +112,16 @@ class ClusterConfig(ClusterSettings):
         path = self.outgoing_proxy.credentials_file if self.outgoing_proxy else None
         return self.folder.root / path if path else None
 
+    def load_proxy(self) -> Proxy | None:
+        """Return the outgoing proxy, if there is one. Raises `ConfigError` if its credentials are unusable."""
+        return Proxy.load(self.outgoing_proxy.url, self.proxy_credentials) if self.outgoing_proxy else None
+
+    @property
+    def providers(self) -> dict[str, OidcConfig]:
+        """The login providers, by the name of their bank or `STAFF`."""
+        declared = {name: bank.oidc for name, bank in self.banks.items()} | {STAFF: self.staff_oidc}
+        return {name: oidc for name, oidc in declared.items() if oidc}
+
     @property
     def is_test(self) -> bool:
         """Whether faults may be injected. Only cluster.yaml can permit that, never an environment variable."""
@@ -142,6 +155,19 @@ class ClusterConfig(ClusterSettings):
         return members
 
     @property
+    def public_urls(self) -> dict[str, str]:
+        """The URLs at which a reverse proxy publishes the API and the console, by their keys in cluster.yaml."""
+        urls = {f"{name}.public_url": section.public_url for name, section in self.web.items()}
+        urls[f"{CONSOLE}.staff_public_url"] = self.console.staff_public_url if self.console else ""
+        return {key: url for key, url in urls.items() if url}
+
+    def public_url_of(self, member: Member) -> str:
+        """Return the URL at which a reverse proxy publishes one of the `web_members`, or an empty string."""
+        is_for_staff = member.node == CONSOLE and not member.is_customer_console
+        staff_url = self.console.staff_public_url if self.console and is_for_staff else ""
+        return staff_url or self.web[member.node].public_url
+
+    @property
     def has_customer_console(self) -> bool:
         """Whether a process of the console has the audience ``customers``."""
         return any(member.is_customer_console for member in self.web_members)
@@ -165,11 +191,9 @@ class ClusterConfig(ClusterSettings):
             for key, address in (("address", server.address), ("listen", server.listen))
             if address and not LOOPBACK_HOST.fullmatch(split_address(address)[0])
         ]
-        for name, server in servers.items():
-            for key in "public_url", "staff_public_url":
-                url = getattr(server, key, "")
-                if url and not LOOPBACK_HOST.fullmatch(urlsplit(url).hostname or ""):
-                    found.append(f"{name}.{key} is {url}")
+        for key, url in self.public_urls.items():
+            if not LOOPBACK_HOST.fullmatch(urlsplit(url).hostname or ""):
+                found.append(f"{key} is {url}")
         return found
 
     @property

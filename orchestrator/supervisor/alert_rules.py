@@ -10,7 +10,7 @@
 All times are durations, so neither a change of the clock nor a restart can begin or end an alert.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from nodes.common.warning_codes import WarningCode
@@ -21,6 +21,7 @@ STATUS_UNKNOWN = Problem("supervisor", "status_unknown")
 
 PROPOSAL_NOTICE = "WAITING A change needs a second operator. Open Proposals in the staff console."
 
+_OUTBOX_LINES_MAX = 50
 _QUIET_FACTOR = 5
 _QUIET_MAX_S = 6 * 3600.0
 _SHORT_MEMORY_FACTOR = 30
@@ -36,6 +37,16 @@ _WORDING: dict[str, tuple[str, str]] = {
     UNBALANCED: ("the ledgers do not balance", "Run `cluster audit` at once."),
     WarningCode.WEB_NOT_SERVING: ("it is down, or keeps crashing", "Find the cause in `cluster events`."),
     WarningCode.DISK_NEARLY_FULL: ("its disk is nearly full, so payments are refused", "Free some disk space."),
+    WarningCode.DISK_FILLING: ("a disk will soon be full", "Enlarge that disk, or move something off it."),
+    WarningCode.PUBLIC_URL_FAILING: ("a public URL does not work", "Check the reverse proxy and its certificate."),
+    WarningCode.PUBLIC_CERTIFICATE_EXPIRING: ("a public certificate expires soon", "Renew it."),
+    WarningCode.SETTINGS_DIFFER: (
+        "its settings differ from cluster.yaml",
+        "Unless you have edited that file, follow the incident guide for a stolen operator's key.",
+    ),
+    WarningCode.RESTART_NEEDED: ("an edit of cluster.yaml is not in force", "Restart the cluster."),
+    WarningCode.START_WOULD_FAIL: ("the cluster would not start again", "Run `cluster doctor`."),
+    WarningCode.PROVIDER_FAILING: ("a login provider does not work", "Run `cluster doctor`."),
     WarningCode.BACKUP_FAILED: ("the scheduled backup failed", _CHECK_BACKUP_DISK),
     WarningCode.BACKUP_MISSING: ("the last backup is missing", _CHECK_BACKUP_DISK),
     WarningCode.BACKUP_OVERDUE: ("a backup is overdue", _CHECK_BACKUP_DISK),
@@ -118,6 +129,21 @@ def find_news(
     return begun, [problem for problem in told if problem not in firing]
 
 
+def describe_subject(histories: Mapping[Problem, History], told: Collection[Problem]) -> str:
+    """Return the subject of a message. A problem that has gone is not counted, even before its alert ends."""
+    count = sum(problem in histories and not histories[problem].absent_s for problem in told)
+    if count:
+        return "1 problem needs attention" if count == 1 else f"{count} problems need attention"
+    return "no problem is present now" if told else "all problems are resolved"
+
+
+def shorten_outbox(lines: Sequence[str], told: Collection[Problem]) -> list[str]:
+    """Return the newest lines of an outbox, and before them the beginning of each older alert that continues."""
+    endings = [describe(problem, has_ended=False) for problem in told]
+    older = {ending: line for line in lines[:-_OUTBOX_LINES_MAX] for ending in endings if line.endswith(ending)}
+    return [*older.values(), *lines[-_OUTBOX_LINES_MAX:]]
+
+
 @dataclass(frozen=True, slots=True)
 class Notices:
     """What is remembered of the announcements of proposals."""
@@ -153,5 +179,5 @@ def review_proposals(
 def describe(problem: Problem, *, has_ended: bool) -> str:
     """Return the line of a message that announces the beginning or the end of an alert."""
     summary, advice = _WORDING.get(problem.code, (problem.code.replace("_", " "), ""))
-    text = f"{problem.node}: {summary}{f' ({problem.bank})' if problem.bank else ''} [{problem.code}]."
+    text = f"{problem.node}: {summary}{f' ({problem.subject})' if problem.subject else ''} [{problem.code}]."
     return f"RESOLVED {text}" if has_ended else f"PROBLEM {text} {advice}".rstrip()

@@ -37,9 +37,11 @@ from orchestrator.supervisor.alert_rules import (
     History,
     Notices,
     describe,
+    describe_subject,
     find_news,
     review,
     review_proposals,
+    shorten_outbox,
 )
 from orchestrator.supervisor.events import RecordEvent
 from orchestrator.supervisor.process import module_command, run_command
@@ -47,7 +49,6 @@ from orchestrator.supervisor.process import module_command, run_command
 _CHECK_INTERVAL_S = 4.0
 _HEARTBEAT_INTERVAL_S = 300.0
 _RETRY_DELAY_MAX_S = 600.0
-_OUTBOX_LINES_MAX = 50
 _CRASHES_PER_ALERT = 3
 _FAILED_STARTS_PER_ALERT = 5
 _STATE_BYTES = 64 * 1024
@@ -219,12 +220,8 @@ class Alerter:
 
     async def _send_outbox(self, url: AlertUrl) -> None:
         channel = self._channel(url)
-        del channel.outbox[:-_OUTBOX_LINES_MAX]
-        lines, count = list(channel.outbox), len(channel.told)
-        if count:
-            title = "1 problem needs attention" if count == 1 else f"{count} problems need attention"
-        else:
-            title = "all problems are resolved"
+        channel.outbox = shorten_outbox(channel.outbox, channel.told)
+        lines, title = list(channel.outbox), describe_subject(self._histories, channel.told)
         advice = f"For details and advice, run `cluster status` {locate(self._folder)}."
         body = [*lines, "", advice]
         if all(map(_is_notice, lines)):

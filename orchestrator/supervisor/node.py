@@ -21,6 +21,7 @@ from nodes.common.errors import CommandError
 from nodes.common.failpoints import failpoint
 from nodes.common.platform import uptime_s
 from nodes.common.polling import until_tick_s
+from nodes.common.public_probe import digest_instance
 from nodes.common.startup import STACK_SIGNAL
 from nodes.control.client import Message
 from nodes.control.codes import EventCode, ReasonCode
@@ -264,6 +265,7 @@ class ManagedNode:
             reason=reason,
             pid=process.pid if process else None,
             started_at=started_at if process else None,
+            instance_digest=digest_instance(self._instance) if process else "",
             starts=self._starts,
             restarts=node.restarts,
             next_start_in_s=None if node.next_start_s is None else max(0.0, node.next_start_s - _now_s()),

@@ -28,6 +28,7 @@ class Plan:
     health_check_command: list[str]
     jobs: list[Job]
     apply_command: list[str] = field(default_factory=list)
+    inspector_command: list[str] = field(default_factory=list)
     alerts: AlertSettings | None = None
     is_test: bool = False
     links: list[Link] = field(default_factory=list)

@@ -21,6 +21,7 @@ from orchestrator.config.ports import reserve_port
 from orchestrator.deploy import host as deploy_host
 from tests.support import camt
 from tests.support.authenticator import Authenticator
+from tests.support.nginx import adapt_site, running_nginx
 from tests.support.running_cluster import call
 from tests.support.timing import wait_until
 from tests.support.tools import require_programs
@@ -30,12 +31,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
 INIT = "init", "--name=Pay", "--currency=EUR", "--time-zone=UTC", "--bank=UNI", "--free-ports"
 PASSWORD = "violet tram at noon"
 FLOODER = "127.0.0.66"
-# One worker with Debian's number of connections, which the unfinished POSTs would use up.
-NGINX = """daemon off; master_process off; pid nginx.pid; events { worker_connections 768; }
-http {
-    client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
-    include site.conf;
-}"""
 
 
 class Host(NamedTuple):
@@ -91,22 +86,12 @@ def host(tmp_path_factory):
     )
     call(folder, *INIT, *urls).check_returncode()
     site, plain_port = (folder / "host/payments.conf").read_text(), reserve_port()
-    for pattern, replacement in {
-        r"/etc/letsencrypt/\S+/fullchain.pem": f"{folder}/certs/api/api.crt",
-        r"/etc/letsencrypt/\S+/privkey.pem": f"{folder}/certs/api/api.key",
-        r"listen \[::\].*": "",
-        "listen 80;": f"listen {plain_port};",
-        "listen ": "listen 127.0.0.1:",
-    }.items():
-        site = re.sub(pattern, replacement, site)
-    (proxy / "site.conf").write_text(site)
-    (proxy / "nginx.conf").write_text(NGINX)
+    site = adapt_site(site, folder / "certs/api/api.crt", folder / "certs/api/api.key", plain_port)
     try:
         call(folder, "up").check_returncode()
         host = Host(folder, port, plain_port, ssl.create_default_context(cafile=folder / "certs/ca/ca.crt"))
         host.run("user", "add", "anna", "--invite", "--account", "UNI", "--merchant", "Anna's Stall")
-        with started(["nginx", "-p", proxy, "-c", "nginx.conf", "-e", "stderr"], proxy):
-            wait_until((proxy / "nginx.pid").exists, "nginx listens")
+        with running_nginx(proxy, site):
             yield host
     finally:
         call(folder, "down")

@@ -101,7 +101,7 @@ def test_status_ps_and_logs_cover_every_node(cluster):
         each["name"]: each["pid"] for each in json.loads(cluster.run("ps", "-o", "json").stdout)["processes"]
     }
     assert processes.items() >= pids(cluster).items()
-    assert processes.keys() - pids(cluster).keys() == {"supervisor", "health_check", "commit_log_process"}
+    assert processes.keys() - {*pids(cluster), "inspector"} == {"supervisor", "health_check", "commit_log_process"}
     output = cluster.run("logs", "-o", "json", "-n", "10000").stdout
     lines = [json.loads(line) for line in output.splitlines()]
     assert {line["node"] for line in lines} == pids(cluster).keys()

@@ -32,7 +32,7 @@ def cluster(tmp_path_factory):
         file.write_text(json.dumps({"users": [*json.loads(file.read_text())["users"], olga]}))
         cluster.run("up")
         config.write_text(f"{config.read_text()}\nsecond_approver: true\n")
-        assert "does not match cluster.yaml" in cluster.run("doctor", expect=None).stdout
+        assert "differ from cluster.yaml" in cluster.run("doctor", expect=None).stdout
         assert "second approver: required" in cluster.run("apply").stderr
         yield cluster
 

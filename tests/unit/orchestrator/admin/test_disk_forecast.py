@@ -1,4 +1,4 @@
-"""`cluster doctor` estimates when each disk will be full."""
+"""`cluster doctor` and `cluster status` estimate when each disk will be full."""
 
 import pytest
 
@@ -51,7 +51,7 @@ def test_every_copy_needs_room_and_grows_even_before_it_is_taken(folder, monkeyp
     size, free = grow(folder, settings), 10**9
     write_shipments(folder, ShipmentRecord(setting="/a", backup_names=[NAME]))
     monkeypatch.setattr(disk_forecast, "_measure_disk", lambda path: (hash(path), free))
-    days = {disk.uses[0]: disk.days_left for disk in forecast_disks(load_config(folder.config), folder.backups)}
+    days = {disk.uses[0]: disk.days_left for disk in forecast_disks(load_config(folder.config))}
     assert days == {
         "databases": free / 100,
         "logs": free / 12,
@@ -63,6 +63,7 @@ def test_every_copy_needs_room_and_grows_even_before_it_is_taken(folder, monkeyp
 
 
 @pytest.mark.slow
+@pytest.mark.ci
 def test_doctor_adds_up_a_shared_disk_and_warns_when_the_date_is_near(folder, monkeypatch):
     assert "cannot estimate" in diagnose(folder)[0].detail
     size = grow(folder)

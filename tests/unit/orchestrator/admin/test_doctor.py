@@ -338,7 +338,11 @@ def test_users_without_a_usable_passkey_and_a_missing_second_approver_are_report
     answers = {"describe_nodes": [gateway], "find_unlisted_running": [], "is_running": True, "list_users": users}
     for name, answer in answers.items():
         monkeypatch.setattr(checks, name, lambda _, answer=answer: answer)
+    monkeypatch.setattr("orchestrator.admin.logins.list_users", lambda _: users)
     found = problems(folder)
-    assert [result.detail.split(": ")[-1] for result in found if result.check == "passkeys"] == ["bob", "eve, fay"]
-    [advice] = [result.advice for result in found if result.check == "approver"]
-    assert ("cluster user add" if in_force else "cluster apply") in advice
+    details = [result.detail for result in found if result.check == "passkeys"]
+    assert [[user.name for user in users if f" {user.name}" in text] for text in details] == [
+        ["bob"],
+        ["eve", "fay"],
+    ]
+    assert [result.check for result in found].count("approver") == in_force

@@ -395,12 +395,14 @@ def test_a_link_is_not_broken_if_it_is_connected_or_newer_than_the_gateways_repo
 
 
 @pytest.mark.parametrize("code", WarningCode)
-def test_every_warning_fails_status_and_all_but_those_of_late_logs_backups_and_alerts_fail_a_start(code):
+def test_every_warning_fails_status_and_only_those_about_the_nodes_fail_a_start(code):
     nodes = [node("gateway", **warned(code, "HDFC"))]
     assert exit_code(nodes) == 16
     assert exit_code_of_start(nodes, ["SBI"]) == (
         0
         if code in ("commit_log_behind", "transaction_log_behind")
+        or code in ("settings_differ", "restart_needed", "start_would_fail", "check_failed", "disk_filling")
+        or code.startswith(("public_", "provider_", "passkeys_"))
         or code.startswith(
             ("backup_", "audit_", "rehearsal_", "alerts_", "heartbeat_", "shipment_", "saved_keys_")
         )

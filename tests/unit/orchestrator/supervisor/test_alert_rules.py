@@ -4,7 +4,15 @@ import pytest
 
 from nodes.common.warning_codes import WarningCode
 from nodes.presentation.status import Problem
-from orchestrator.supervisor.alert_rules import Notices, describe, find_news, review, review_proposals
+from orchestrator.supervisor.alert_rules import (
+    Notices,
+    describe,
+    describe_subject,
+    find_news,
+    review,
+    review_proposals,
+    shorten_outbox,
+)
 
 PROBLEM = Problem("HDFC", "disk_nearly_full")
 
@@ -66,3 +74,16 @@ def test_each_new_proposal_is_announced_once_and_with_pauses(newest, announced):
         notices, is_due = review_proposals(notices, newest_us, elapsed_s=30, after_s=60)
         found += "!" if is_due else "."
     assert found == announced
+
+
+def test_the_subject_counts_only_the_problems_that_are_still_present():
+    problems = [Problem("gateway", f"code_{number}") for number in range(9)]
+    histories = review({}, problems, (), elapsed_s=60, after_s=60)
+    histories = review(histories, problems[:2], (), elapsed_s=4, after_s=60)
+    assert describe_subject(histories, problems).split()[0] == "2"
+
+
+def test_a_full_outbox_keeps_the_beginning_of_an_alert_that_continues():
+    lasting, flapping = Problem("gateway", "lasting"), Problem("gateway", "flapping")
+    lines = [describe(lasting, has_ended=False), *(describe(flapping, has_ended=bool(n % 2)) for n in range(200))]
+    assert shorten_outbox(lines, [lasting]) == [lines[0], *lines[-50:]]

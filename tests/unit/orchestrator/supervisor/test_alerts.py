@@ -221,3 +221,56 @@ async def test_a_waiting_proposal_is_announced_once_and_is_no_problem(tmp_path, 
     [message] = web.messages
     assert ("WAITING" in message, "problem" in message.lower()) == (True, False)
     assert not list(find_problems([replace(GATEWAY, counters=site.counters)], unsteady_s=1))
+
+
+@pytest.mark.ci
+async def test_a_heartbeat_that_is_redirected_to_a_login_page_has_failed(tmp_path, web):
+    site, web.heartbeat_status = Site(tmp_path, f"heartbeat: {web.heartbeat_url}"), 302
+    site.warnings = []
+    async with site.running():
+        await until(site.own_warnings)
+    assert [warning.code for warning in site.own_warnings()] == [WarningCode.HEARTBEAT_FAILING]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("user", "written", "password"),
+    [("pay", "ab:cd", "ab:cd"), ("pay@example.org", 'a@@b:: ,;[c]\\"+&=%zz%2F%25', 'a@@b:: ,;[c]\\"+&=%zz/%')],
+)
+async def test_the_mail_server_receives_the_whole_password(tmp_path, mail, user, written, password):
+    (path := tmp_path / "urls").write_text("send_to: " + mail.url.replace("//", f"//{user}:{written}@"))
+    [url] = read_alert_urls(path).send_to
+    assert await deliver(url, "title", "body") == ""
+    assert mail.logins == [(user, password)]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("password", ["ab/cd", "ab?cd", "ab#cd", "12#cd", "12?cd", "a@b?cd", "abäcd", "ab%ffcd"])
+def test_a_mail_password_that_would_be_sent_wrongly_is_refused_without_being_quoted(tmp_path, password):
+    (path := tmp_path / "urls").write_text(f"send_to: mailtos://pay:{password}@smtp.example.org?to=a@example.org")
+    urls = read_alert_urls(path)
+    assert (urls.send_to, "line 1" in urls.error, password in urls.error) == ((), True, False)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    "url",
+    [
+        "mailtos://pay:a%40b@smtp.example.org:587/a@example.org/b@example.org?from=Pay <pay@example.org>",
+        "mailto://[::1]:25?to=a@example.org",
+        "mailtos://example.org?user=pay&pass=ab:cd",
+        "tgram://123456789:abc_def/@channel",
+    ],
+)
+def test_a_correct_url_is_used_as_it_is_written(tmp_path, url):
+    (path := tmp_path / "urls").write_text(f"send_to: {url}")
+    assert [found.url for found in read_alert_urls(path).send_to] == [url]
+
+
+@pytest.mark.ci
+def test_every_warning_is_a_problem_and_no_public_url_hides_another():
+    warnings = [NodeWarning(code, "") for code in WarningCode]
+    warnings += [
+        NodeWarning(WarningCode.PUBLIC_URL_FAILING, "", f"{name}.public_url") for name in ("api", "console")
+    ]
+    assert len(set(find_problems([replace(GATEWAY, warnings=warnings)], unsteady_s=1))) == len(warnings)
