@@ -10,6 +10,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 import grpc
 from msgspec import Struct
@@ -161,6 +162,7 @@ class BankStream:
         self._is_due = False
         """Whether the queue is to be sent as soon as the window allows."""
         self._is_draining = self._is_closed = False
+        self._replaced: BankStream | None = None
         self._writable = asyncio.Event()
         self._progress = asyncio.Event()
         """Pulsed when the queue is sent, a request is acknowledged or the stream closes."""
@@ -190,7 +192,7 @@ class BankStream:
         try:
             await first_to_end(self._read(), self._write(), self._watch_acks(), self._watch_abort())
         finally:
-            self._is_closed = True
+            self._is_closed, self._replaced = True, None
             self._queue.clear()
             self._cancel_timers()
             self._notify()
@@ -217,6 +219,10 @@ class BankStream:
 
         Raises ConnectionError if the stream closes first.
         """
+        # The replaced stream may carry a decision on an attempt that is newer than this stream's opening message.
+        if self._replaced is not None:
+            with suppress(ConnectionError):
+                await self._replaced.flush()
         dequeue_count = self._dequeue_count
         # The first batch is always awaited: it has the decisions on the bank's in-doubt attempts.
         if self._queue or not dequeue_count:
@@ -231,6 +237,11 @@ class BankStream:
         if self._is_closed:
             raise ConnectionError("the stream is closed")
         return clock_pb2_grpc.ClockServiceStub(self._channel)
+
+    def hand_over(self, successor: "BankStream") -> None:
+        """Drain this stream, and make each `flush` of ``successor`` wait for this stream's batches too."""
+        successor._replaced = self
+        self.drain()
 
     def drain(self) -> None:
         """Send the queued batches, deliver the remaining responses, and then close the stream."""

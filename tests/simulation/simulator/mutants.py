@@ -606,7 +606,7 @@ MUTANTS = [
     Mutant("states no epoch for its stream", BankStream, "__init__", "str(epoch)", "'0'"),
     Mutant("keeps sending on a replaced stream", BankConnection, "_activate", "= stream,", "= self._stream or stream,"),
     Mutant("hides a lost stream from the engine", BankConnection, "_serve", "self._engine.bank_disconnected(self.name)", "pass"),
-    Mutant("closes a replaced stream without draining it", BankConnection, "_serve", "stream.drain()", "stream.abort('replaced')"),
+    Mutant("closes a replaced stream without draining it", BankConnection, "_serve", "stream.hand_over(opened[0])", "stream.abort('replaced')"),
     # -- a bank's end of a stream
     Mutant("checks no consent on a stream", BankEngine, "receive", "list(map(self._verifier.has_consent, prepares))", "[True] * len(prepares)"),
     Mutant("ends a drained stream before its last response", BankService, "Transact", "sent_count > reader.result()", "reader.result() >= 0"),
