@@ -74,6 +74,7 @@ class Clocks:
         bank, error_us = self._world.banks[name], self.errors_us.get(name, 0)
         jump_us = bank.clock.evidence.jump_us(bank.clock.wall_us(), bank.clock.monotonic_us()) if bank else 0
         gateway.sampled_errors_us[name] = error_us
+        gateway.lost_with_wrong_clock.discard(name)
         gateway.engine.record_bank_time(name, self._sample(self._world.now_ms * 1000 + error_us, jump_us))
 
     def _sample(self, time_us: int, jump_us: int = 0) -> Sample:
@@ -92,7 +93,10 @@ class ClockChecks:
             self._wrong.add(GATEWAY)
         if GATEWAY not in self._wrong and len(sampled) >= 2:
             gateway.has_heard_two_banks = True
-        self._doubtful = self._wrong if gateway.has_heard_two_banks else {*self._wrong, GATEWAY}
+        # A request can precede the loss of its bank's stream in the same batch, and then gets the last verdict.
+        self._doubtful = self._wrong | gateway.lost_with_wrong_clock
+        if not gateway.has_heard_two_banks:
+            self._doubtful.add(GATEWAY)
         if GATEWAY in self._wrong:
             gateway.has_heard_two_banks = False
         self._gateway = gateway

@@ -104,7 +104,8 @@ class Engine(PaymentEngine):
 
     def bank_disconnected(self, bank: str) -> None:
         """Handle the loss of a stream, with which the bank's time is forgotten."""
-        self._gateway.sampled_errors_us.pop(bank, None)
+        if self._gateway.sampled_errors_us.pop(bank, 0):
+            self._gateway.lost_with_wrong_clock.add(bank)
         self._gateway.may_be_absent.add(bank)
         super().bank_disconnected(bank)
 
@@ -184,6 +185,8 @@ class Gateway(Process):
             port: Any = SimpleNamespace(name=bank, send=partial(self._send_batch, bank), disconnect=lambda _: None)
             port.attempted = _ATTEMPTED
             engine.banks.add(port)
+        self.lost_with_wrong_clock: set[str] = set()
+        """The banks whose clocks were wrong when their streams were lost, and that have not been sampled since."""
         self.sampled_errors_us: dict[str, int] = {}
         """How wrong the clock of each connected bank was when the gateway last asked for its time."""
         self.has_heard_two_banks = False
