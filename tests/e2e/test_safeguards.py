@@ -20,6 +20,7 @@ import tempfile
 from contextlib import ExitStack, closing, suppress
 from datetime import datetime, timedelta
 from pathlib import Path
+from uuid import uuid4
 from zoneinfo import ZoneInfo
 
 import httpx
@@ -28,13 +29,14 @@ import pytest
 import yaml
 
 import nodes
-from interbank import ClientError, Unauthenticated
-from interbank.v1 import account_pb2, passkey_pb2, payment_pb2
+from interbank import ClientError, InvalidArgument, Unauthenticated
+from interbank.v1 import account_pb2, admin_pb2, passkey_pb2, payment_pb2
 from nodes.common.platform import LANDLOCK_SIGNALS_VERSION, landlock_version, short_socket_path
 from nodes.common.waiting import poll
 from nodes.control.client import fetch_nodes, fetch_supervisor
 from nodes.rpc.context import PASSKEY_CREDENTIAL_KEY
 from nodes.security.passwords import hash_password
+from orchestrator.admin.client import connect_gateway
 from orchestrator.cli.lifecycle import init
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
@@ -370,9 +372,16 @@ def test_no_fault_can_be_injected_and_no_sandbox_rule_applies(campus, devices):
     assert campus.run("chaos", "clock", "UNI", "--by=1h", "--for=1s", check=False).returncode == 1
     for node in fetch_nodes(campus.files.control_socket):
         assert not {"--failpoints", "--clock-fault"} & {*psutil.Process(node.pid).cmdline()}, node.name
-    shop = "user", "set", "m7", "--merchant=Shop"
-    assert campus.run(*shop, "--origin=http://shop.example", check=False).returncode
-    campus.run(*shop, "--origin=https://shop.example")
+    with connect_gateway(campus.handle.config) as gateway:
+
+        def add_shop(origin):
+            merchant = admin_pb2.Merchant(name="Shop", origins=[origin])
+            fields = {"name": "shop", "role": "ROLE_CUSTOMER", "actor": "test", "reason": "test", "invite": True}
+            gateway.add_user(admin_pb2.AddUserRequest(merchant=merchant, idempotency_key=str(uuid4()), **fields))
+
+        with pytest.raises(InvalidArgument):
+            add_shop("http://shop.example")
+        add_shop("https://shop.example")
 
 
 def connect_api(campus, client=""):
