@@ -38,7 +38,7 @@ async def take_bank_transfers_back(store: GatewayStore, latest: GatewayStore) ->
 
 def _take_back(then: BankTransfer | None, now: BankTransfer, outcome: Decision) -> BankTransfer:
     # The ID is a hash of what describes the transfer, so a thief can have changed only the marks.
-    kept = then or replace(now, is_reversed=False, is_dismissed=False)
+    kept = then or replace(now, is_reversal=False, is_reversed=False, is_dismissed=False)
     if outcome.is_committed:
         return kept.close()
     # The money of a declined transfer may really have been sent back, so no upload may credit it unasked.

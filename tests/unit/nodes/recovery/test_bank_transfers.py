@@ -93,7 +93,7 @@ def test_a_transfer_that_was_credited_after_the_backup_is_recognized_in_any_expo
     with site.running() as nodes:
         record(nodes, 1, owner="alice")
     with thief(site) as nodes:
-        record(nodes, 1, is_credited=False, is_reversed=True), nodes.pay()
+        record(nodes, 1, is_credited=False, is_reversal=True, is_reversed=True), nodes.pay()
     go_back(site)
     assert [(row.is_open, row.is_reversed) for row in read_rows(site)] == [(False, False)]
     assert state_on_upload(site, 1, bank_reference="another export") is State.CREDITED
