@@ -612,6 +612,16 @@ def test_the_monthly_rehearsal_warns_if_it_fails(campus):
     campus.wait_for_warning("rehearsal_failed")
 
 
+def test_going_back_withdraws_a_limit_that_was_raised_above_the_default(campus):
+    assert campus.pay("m7", "1") == [""]
+    moment = campus.now()
+    campus.run("user", "set", "m7", "--per-payment=90")
+    campus.run("down")
+    campus.run("recover", "--to", moment.isoformat(), "--accept-loss")
+    campus.run("up", check=False)
+    assert campus.pay("m7", "80") == ["user_limit_exceeded"]
+
+
 def test_every_process_ends_when_the_supervisor_is_killed(campus):
     processes = [psutil.Process(node.pid) for node in fetch_nodes(campus.files.control_socket)]
     os.kill(fetch_supervisor(campus.files.control_socket)["pid"], signal.SIGKILL)

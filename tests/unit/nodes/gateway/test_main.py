@@ -8,6 +8,18 @@ import pytest
 from nodes.gateway.main import Gateway, GatewayOptions, main
 
 
+def parse(options):
+    names = "database", "ca", "certificate", "key", "log", "audit", "token-key", "transactions"
+    arguments = [*(f"--{name}=file" for name in names), "--listen=localhost:1", *options.split()]
+    return GatewayOptions(**main.make_context("gateway", arguments).params)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("option", ["", "--require-standby"])
+def test_the_database_learns_whether_it_needs_a_standby(option):
+    assert parse(f"--database=postgresql://db/gateway {option}").location.require_standby == bool(option)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "hours"),
@@ -17,12 +29,7 @@ from nodes.gateway.main import Gateway, GatewayOptions, main
     ],
 )
 def test_the_closing_times_of_both_options_are_merged_in_order(options, hours):
-    files = [
-        f"--{name}=file"
-        for name in ("database", "ca", "certificate", "key", "log", "audit", "token-key", "transactions")
-    ]
-    context = main.make_context("gateway", [*files, "--listen=localhost:1", *options.split()])
-    schedule, at_us = GatewayOptions(**context.params).closing_schedule, 0
+    schedule, at_us = parse(options).closing_schedule, 0
     for hour in hours:
         assert (at_us := schedule.next_close_us(at_us, ZoneInfo("UTC"))) == hour * 3600 * 10**6
 
