@@ -83,6 +83,11 @@ def read_trust_records(logs: Sequence[Path], key: bytes | None, *, unauthenticat
             yield decode_trust_record(None if unauthenticated else key, content)
         except FileNotFoundError:
             continue
+        except OSError as error:
+            raise CommandError(
+                f"the commit log in {path.parent} cannot be read ({error.strerror}): give this user access to it,"
+                " or provide a cluster.yaml whose `gateway.commit_log` names your copy of the log"
+            ) from error
         except ValueError as error:
             raise CommandError(
                 f"{path} cannot be used, because {error}: check that the commit log and the keys belong together."
