@@ -1,7 +1,11 @@
 """Implements `cluster backup --keep`, which deletes old backups and the part of the commit log that they needed.
 
-Every backup that stays beside the new one, or in the cluster's own backups/, can still be rolled forward. Backups
-in other directories are unknown here. They still stand alone, but the log may no longer reach back to them.
+Every backup that stays beside the new one, in ``backups.directory`` or in the cluster's own backups/ can still be
+rolled forward. Backups in other directories are unknown here. They still stand alone, but the log may no longer
+reach back to them.
+
+The scheduled backups also displace those in backups/, such as a recovery's downloads, which would otherwise keep
+the commit log from ever being pruned.
 
 Unless the operator has chosen a number, a backup goes early once the off-site repository has it. The log is small,
 so it then stays for all recent backups, which can therefore be downloaded and rolled forward.
@@ -79,19 +83,23 @@ def prune(config: ClusterConfig, new: Path, keep: int | None) -> Pruned:
         ) from error
 
 
-def delete_old_backups(folder: ClusterFolder, new: Path, keep: int, shipped: Collection[str] = ()) -> list[Path]:
+def delete_old_backups(
+    folder: ClusterFolder, new: Path, keep: int, shipped: Collection[str] = (), also: Collection[Path] = ()
+) -> list[Path]:
     """Keep the backup ``new`` and the ``keep - 1`` backups before it, and delete and return the earlier ones.
 
-    Only authenticated backups of this cluster that are in the same directory under their default name are counted
-    or deleted, except for those with a `Backup.keep_marker`. A backup that is later in the history than ``new``
-    always stays, so two concurrent commands cannot delete each other's backups. After a recovery that has begun a
-    timeline, nothing is deleted until that timeline has ``keep`` backups. The backups whose names are in
-    ``shipped`` stay only while they are among the newest `KEEP_WHEN_SHIPPED`. Raises OSError.
+    Only authenticated backups of this cluster that have their default name, and are in the same directory or in
+    one of the directories ``also``, are counted or deleted, except for those with a `Backup.keep_marker`. A backup
+    that is later in the history than ``new`` always stays, so two concurrent commands cannot delete each other's
+    backups. After a recovery that has begun a timeline, nothing is deleted until that timeline has ``keep``
+    backups. The backups whose names are in ``shipped`` stay only while they are among the newest
+    `KEEP_WHEN_SHIPPED`. Raises OSError.
     """
     new = new.resolve()
-    backups, _ = find_backups(new.parent, require_backup_key(folder), folder.read_cluster_id())
+    directories = {new.parent, *map(Path.resolve, also)}
+    backups, _ = find_backups(sorted(directories), require_backup_key(folder), folder.read_cluster_id())
     paths = [backup.path for backup in backups if not backup.keep_marker.exists()]
-    own = [path for path in paths if path.parent == new.parent and path.match(BACKUP_NAME_PATTERN)]
+    own = [path for path in paths if path.parent in directories and path.match(BACKUP_NAME_PATTERN)]
     candidates = list(dropwhile(lambda path: path != new, own))
     timelines = {backup.manifest.timeline for backup in backups if backup.path in candidates[:keep]} - {0}
     early = [path for path in candidates[KEEP_WHEN_SHIPPED:keep] if path.name in shipped]
@@ -119,8 +127,10 @@ async def _prune(config: ClusterConfig, new: Path, keep: int | None) -> Pruned:
                 " `cluster recover` may still need the older backups: take a backup while the cluster is up"
             )
             return pruned
-        pruned.backups = delete_old_backups(folder, new, keep or KEEP_DEFAULT, shipped)
-        _find_horizon(folder, new.parent, timeline, read_backup_history(folder) if uses_repository else (), pruned)
+        is_scheduled = config.backup_directory and config.backup_directory.resolve() == new.parent.resolve()
+        also = [folder.backups] if is_scheduled else []
+        pruned.backups = delete_old_backups(folder, new, keep or KEEP_DEFAULT, shipped, also)
+        _find_horizon(config, new.parent, timeline, read_backup_history(folder) if uses_repository else (), pruned)
         for path in logs.keys() & own_commit_logs(config) if logs else ():
             files, end = logs[path]
             try:
@@ -148,15 +158,16 @@ async def _open_logs(config: ClusterConfig, stack: ExitStack, pruned: Pruned) ->
 
 
 def _find_horizon(
-    folder: ClusterFolder, parent: Path, timeline: int, recent: Sequence[BackupSummary], pruned: Pruned
+    config: ClusterConfig, parent: Path, timeline: int, recent: Sequence[BackupSummary], pruned: Pruned
 ) -> None:
     """Set the horizon of ``pruned``, unless a backup may exist whose position is unknown."""
-    kept, doubts = list[Backup](), []
-    for directory in {parent.resolve(), folder.backups.resolve()}:
+    folder, kept, doubts = config.folder, list[Backup](), []
+    scheduled = config.backup_directory or parent
+    for directory in {parent.resolve(), scheduled.resolve(), folder.backups.resolve()}:
         backups, errors = find_backups(directory, require_backup_key(folder), folder.read_cluster_id())
         kept += reversed(backups)
         doubts += [f"{each.cause}: move that backup away" for each in errors if each.problem in _POSSIBLY_NEEDED]
-    if mount_point := find_missing_mount(folder, parent):
+    if mount_point := find_missing_mount(folder, parent) or find_missing_mount(folder, scheduled):
         doubts.append(f"the earlier backups are on the disk at {mount_point}: mount that disk")
     if doubts:
         pruned.problems.append(f"no segment of the commit log was deleted, because {doubts[0]}")
