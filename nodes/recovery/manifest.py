@@ -192,6 +192,15 @@ class Backup(NamedTuple):
         with ThreadPoolExecutor() as pool:
             list(pool.map(lambda node: self.copy_database(node, target(node), sync=sync), nodes))
 
+    def verify(self) -> None:
+        """Read every file, and compare it with the manifest."""
+        for name in self.manifest.files:
+            digest = sha256()
+            with _open_regular(self.path / name) as file:
+                while chunk := file.read(_CHUNK_BYTES):
+                    digest.update(chunk)
+            self._verify(name, digest.hexdigest())
+
     def _verify(self, name: str, digest: str) -> None:
         if self.manifest.files.get(name) != digest:
             raise BackupError(Problem.DAMAGED, f"{self.path / name} was changed after the backup was taken")

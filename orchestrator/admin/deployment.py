@@ -1,6 +1,8 @@
 """Reads the status of a deployed cluster. It has no supervisor, so each process is queried directly."""
 
 import asyncio
+import math
+import time
 from contextlib import suppress
 from dataclasses import replace
 
@@ -15,7 +17,10 @@ from nodes.core.process_names import WEB
 from nodes.presentation.status import is_gateway_serving
 from orchestrator.admin.client import load_operator_tls
 from orchestrator.admin.drift import check_applied_settings
+from orchestrator.admin.recovery_risks import list_recovery_risks
 from orchestrator.config.topology import ClusterConfig, Member
+from orchestrator.supervisor.jobs import JobRecord
+from orchestrator.supervisor.shipments import check_shipments, read_shipments
 
 
 def probe_nodes(config: ClusterConfig) -> Nodes:
@@ -33,7 +38,16 @@ def probe_nodes(config: ClusterConfig) -> Nodes:
     with suppress(ClientError, CommandError):
         if is_gateway_serving(nodes):
             gateway = replace(gateway, warnings=[*gateway.warnings, *check_applied_settings(config)])
-    return [gateway, *others]
+    return [_add_recovery_risks(config, gateway), *others]
+
+
+def _add_recovery_risks(config: ClusterConfig, gateway: NodeStatus) -> NodeStatus:
+    warnings = [*gateway.warnings, *list_recovery_risks(config)]
+    if config.offsite and not config.is_operator_copy:  # A timer on this host ships, and leaves the record here.
+        warnings += check_shipments(
+            read_shipments(config.folder), JobRecord(), uptime_s=math.inf, now_s=time.time()
+        )
+    return replace(gateway, warnings=warnings)
 
 
 def web_url(config: ClusterConfig, member: Member) -> str:

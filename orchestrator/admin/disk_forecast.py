@@ -16,6 +16,7 @@ from nodes.core.process_names import GATEWAY
 from nodes.recovery.manifest import find_backups
 from orchestrator.admin.backup_history import BackupSummary, read_backup_history
 from orchestrator.admin.disks import find_backup_directory, find_existing
+from orchestrator.admin.recovery_risks import check_copies
 from orchestrator.config.field_types import SUPERVISED
 from orchestrator.config.paths import BACKUP_NAME_PATTERN
 from orchestrator.config.schema import KEEP_DEFAULT, KEEP_WHEN_SHIPPED
@@ -29,7 +30,7 @@ _SPAN_MIN_US = 20 * 3_600_000_000
 _DATABASE_FACTORS = {"": 1.0, SUPERVISED: 2.0}
 _LOG_FACTOR = 0.12
 _AUDIT_FACTOR = 2
-REHEARSAL_FACTOR = 1.25
+_REHEARSAL_FACTOR = 1.25
 """The databases that a rehearsal recovers also contain the records after the backup."""
 
 
@@ -49,6 +50,11 @@ class DiskForecast(NamedTuple):
     """The free space, less the room for the copies that do not exist yet. It can be negative."""
     days_left: float | None
     """None if the growth is unknown, and infinite if there is none."""
+
+
+def estimate_rehearsal_factor(config: ClusterConfig) -> float:
+    """Return the room that a rehearsal needs, as a multiple of one backup, including what it downloads."""
+    return _REHEARSAL_FACTOR + (1 + _LOG_FACTOR if config.offsite else 0)
 
 
 def measure_daily_growth(newest: BackupSummary, others: Sequence[BackupSummary]) -> float | None:
@@ -89,7 +95,8 @@ def _list_uses(
     copies = _count_kept(config, rotated) + 1  # The next backup is written before the oldest is deleted.
     missing_bytes = copies * size_bytes - sum(backups[path].size_bytes for path in rotated)
     yield _Use("backups", directory, copies, max(size_bytes, missing_bytes))
-    yield _Use("rehearsals", config.folder.rehearsal, REHEARSAL_FACTOR, int(REHEARSAL_FACTOR * size_bytes))
+    rehearsal = estimate_rehearsal_factor(config)
+    yield _Use("rehearsals", config.folder.rehearsal, rehearsal, int(rehearsal * size_bytes))
     yield _Use("audits", Path(gettempdir()), _AUDIT_FACTOR, _AUDIT_FACTOR * size_bytes)
 
 
@@ -98,7 +105,8 @@ def _count_kept(config: ClusterConfig, rotated: list[Path]) -> int:
         return len(rotated)
     shipped = read_shipments(config.folder).list_safe_backups(config.offsite)
     is_shipping = any(path.name in shipped for path in rotated[:KEEP_WHEN_SHIPPED])
-    return config.backups.keep or (KEEP_WHEN_SHIPPED if is_shipping else KEEP_DEFAULT)
+    is_off_site = is_shipping and not any(check_copies(config, is_real=False))
+    return config.backups.keep or (KEEP_WHEN_SHIPPED if is_off_site else KEEP_DEFAULT)
 
 
 def _measure_backups(config: ClusterConfig, directory: Path) -> dict[Path, BackupSummary]:

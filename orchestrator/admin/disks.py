@@ -53,7 +53,12 @@ def list_written_paths(config: ClusterConfig) -> Iterator[tuple[str, Path]]:
 def is_beside_databases(config: ClusterConfig, path: Path) -> bool:
     """Return whether ``path`` is on the same file system as a local database, or would be created there."""
     has_local_data = any(node.database in ("", SUPERVISED) for node in config.nodes.values())
-    return _find_device(path) == _find_device(config.folder.state) and has_local_data
+    return is_on_same_disk(path, config.folder.state) and has_local_data
+
+
+def is_on_same_disk(path: Path, other: Path) -> bool:
+    """Return whether two paths lead to the same file system, or would be created there. Raises OSError."""
+    return _find_device(path) == _find_device(other)
 
 
 def explain_misplaced_backups(config: ClusterConfig, directory: Path) -> str:

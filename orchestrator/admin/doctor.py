@@ -24,6 +24,7 @@ from nodes.common.errors import CommandError, ConfigError
 from nodes.common.hung_disk import within_timeout
 from nodes.common.lock import LockHeld, file_lock, is_held
 from nodes.common.platform import LANDLOCK_SIGNALS_VERSION, landlock_version
+from nodes.common.warning_codes import WarningCode
 from nodes.control.client import Nodes, SupervisorTimeout
 from nodes.core.process_names import CONSOLE, GATEWAY
 from nodes.core.providers import VERIFIABLE_CLAIMS, FreshLogin, Provider
@@ -42,6 +43,7 @@ from orchestrator.admin.drift import check_applied_settings, check_drift
 from orchestrator.admin.logins import check_member_passkeys, list_redirect_uris, probe_provider
 from orchestrator.admin.providers import declare_provider
 from orchestrator.admin.public_urls import check_public_urls
+from orchestrator.admin.recovery_risks import check_copies
 from orchestrator.admin.status import describe_nodes, exit_code, summarize
 from orchestrator.admin.users import has_served, is_running, list_users
 from orchestrator.config.alert_urls import explain_silence
@@ -60,7 +62,6 @@ from orchestrator.pki.key_file import unsaved_keys_warning
 from orchestrator.supervisor import preflight
 from orchestrator.supervisor.backup_monitor import check_newest_backup, find_newest_backup
 from orchestrator.supervisor.postmaster import find_programs
-from orchestrator.supervisor.shipments import has_restic
 
 DISK_FULL = 16 * 1024**2
 """The free disk space, in bytes, below which a node may soon be unable to commit."""
@@ -207,14 +208,10 @@ def _check_backups(config: ClusterConfig) -> Iterator[CheckResult]:
         elif newest_s and not (warning or misplaced):
             age = format_age(time.time() - newest_s)
             yield CheckResult("backups", "ok", f"the last backup in {directory} is {age} old")
-    if needs_backups and not config.backups:
-        advice = "add `backups: {directory: /mnt/backups}` to cluster.yaml, and restart the cluster"
-        yield CheckResult("backups", "warn", "the supervisor neither takes nor watches any backups", advice)
-    if config.offsite and not has_restic():
-        yield CheckResult("off site", "warn", "restic is not installed", "install it: `apt install restic`")
-    elif needs_backups and not config.offsite:
-        advice = "set `backups.offsite` in cluster.yaml, as docs/how-to/backup.md describes"
-        yield CheckResult("off site", "warn", "no backup or commit log is shipped to another site", advice)
+    for risk in check_copies(config, is_real=needs_backups):
+        yield _from_message(
+            "off site" if risk.code is WarningCode.OFFSITE_MISSING else "backups", "warn", risk.text
+        )
 
 
 def _check_growth(config: ClusterConfig) -> Iterator[CheckResult]:

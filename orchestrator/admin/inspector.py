@@ -35,6 +35,7 @@ from orchestrator.admin.disk_space import check_disk_space
 from orchestrator.admin.drift import check_applied_settings, check_restart_needed
 from orchestrator.admin.logins import check_member_passkeys, check_providers
 from orchestrator.admin.public_urls import check_public_urls
+from orchestrator.admin.recovery_risks import list_recovery_risks
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.safeguards import refuse_test_settings, require_choices
@@ -121,6 +122,7 @@ CHECKS = (
     Check("the public URLs", check_public_urls, 15, 3),
     Check("the disks", lambda config, _: check_disk_space(config, is_recording=True), 10, 3),
     Check("the configuration", _check_next_start, 30, 10),
+    Check("the off-site copy and the saved keys", lambda config, _: list_recovery_risks(config), 5, 1),
     Check("the certificates", _check_renewals, 600, 10),
     Check("the login providers", lambda config, _: check_providers(config), 180, 30, 30, needs_gateway=True),
     Check("the passkeys", lambda config, _: check_member_passkeys(config), 900, 60, 60, needs_gateway=True),

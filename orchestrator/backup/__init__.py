@@ -3,6 +3,12 @@
 take             runs `cluster backup`: copies the previous backup, and adds the newer records
 destination      puts a new backup in its place atomically
 retention        deletes old backups, and the segments of the commit log that no kept backup needs
+ship             runs `cluster ship`: copies the backups and the commit log off site, and checks the repository
+thinning         decides which snapshots the repository no longer needs
+restic           runs restic
+log_gap          finds out whether a copy of the commit log continues a backup
+download         prepares a new machine's directory from the repository
+salvage          downloads what is intact, and names what is damaged
 recover_cluster  runs `cluster recover`, or rehearses it
 rehearsal        rehearses with the scheduled backups, and records the result for the status
 recover_bank     runs `cluster recover BANK` while the other banks pay, and readmits that bank

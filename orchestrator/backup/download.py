@@ -1,23 +1,26 @@
 """Downloads the backups and the commit log from the repository that the saved keys name, for a recovery."""
 
-import re
 import shutil
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
+import yaml
 from msgspec import structs
 
+from interbank.sanitize import decode_text
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.common.location import MANIFEST
-from nodes.recovery.manifest import Backup, BackupError, Problem, open_backup
+from nodes.recovery.manifest import Backup
 from nodes.recovery.options import RecoveryOptions
 from nodes.recovery.roll_forward import RecoveryOrder
 from orchestrator.admin.disks import list_backup_directories
 from orchestrator.backup.keys import Keys, find_keys
-from orchestrator.backup.restic import BACKUP, LOG, TRANSFER_TIMEOUT_S, Restic, find_newest
+from orchestrator.backup.restic import Restic
+from orchestrator.backup.salvage import Salvage
 from orchestrator.backup.ship import identify_address
 from orchestrator.backup.take import NAME_FORMAT
 from orchestrator.config.cluster_yaml import load_config
@@ -37,29 +40,43 @@ def needs_download(folder: ClusterFolder, keys: Keys, options: RecoveryOptions) 
     """Return whether ``folder`` is on a new machine that has no backup, and the saved keys name a repository."""
     if options.backup or folder.ca_certificate.exists() or RELATIVE.offsite_keys / REPOSITORY not in keys.saved:
         return False
-    directories = folder.backups, *list_backup_directories(folder)
-    return not any(any(directory.glob(f"*/{MANIFEST}")) for directory in directories)
+    for directory in folder.backups, *list_backup_directories(folder):
+        with suppress(PermissionError):  # On a spare machine, the original's path may belong to somebody else.
+            if any(directory.glob(f"*/{MANIFEST}")):
+                return False
+    return True
 
 
-def download_apart(folder: ClusterFolder, keys: Keys, options: RecoveryOptions, site: ClusterFolder) -> None:
-    """Download into ``site``, and give it a cluster.yaml that refers to no commit log elsewhere.
+def download_apart(folder: ClusterFolder, keys: Keys, options: RecoveryOptions, site: ClusterFolder) -> list[str]:
+    """Download into ``site``, and give it a cluster.yaml that refers to no commit log or backups elsewhere.
 
-    ``folder`` is only read. Raises `CommandError` or OSError.
+    ``folder`` is only read. Returns the `Salvage.losses`. Raises `CommandError` or OSError.
     """
-    _fetch(folder, keys, options, site)
-    text = re.sub(rb"(?m)^([^#\n]*\bcommit_log[\"']? *:\s+)[^,}\n]+", rb"\1commit-log", site.config.read_bytes())
-    atomic_write(site.config, text)
+    losses = _fetch(folder, keys, options, site)
+    text = _replace_setting(decode_text(site.config.read_bytes()), "gateway", "commit_log", COMMIT_LOG)
+    atomic_write(site.config, _replace_setting(text, "backups", "directory", site.backups.name).encode())
+    return losses
 
 
-def download(folder: ClusterFolder, keys: Keys, options: RecoveryOptions) -> None:
+def _replace_setting(text: str, section: str, setting: str, value: str) -> str:
+    """Replace a value in a YAML text, if it is there, and leave the way in which the others are written alone."""
+    node = yaml.compose(text, yaml.BaseLoader)
+    for key in section, setting:
+        entries = node.value if isinstance(node, yaml.MappingNode) else ()
+        node = next((child for name, child in entries if name.value == key), None)
+    return f"{text[: node.start_mark.index]}{value}{text[node.end_mark.index :]}" if node else text
+
+
+def download(folder: ClusterFolder, keys: Keys, options: RecoveryOptions) -> list[str]:
     """Put the backups into ``folder``, and the commit log where cluster.yaml expects it, unless one is there.
 
-    The caller holds the cluster's lock. An interrupted call can be repeated. Raises `CommandError` or OSError.
+    The caller holds the cluster's lock. An interrupted call can be repeated. Returns the `Salvage.losses`. Raises
+    `CommandError` or OSError.
     """
     site = ClusterFolder(folder.state / "download.part", folder.config_name)
     shutil.rmtree(site.root, ignore_errors=True)
     try:
-        _fetch(folder, keys, options, site)
+        losses = _fetch(folder, keys, options, site)
         config = load_config(site.config)
         for source in sorted((site.root / COMMIT_LOG).iterdir()):
             if has_content(target := config.commit_log(source.name, folder)):
@@ -68,11 +85,10 @@ def download(folder: ClusterFolder, keys: Keys, options: RecoveryOptions) -> Non
                 _install_log(source, target, folder)
         repository = identify_address(read_address(site.offsite_keys))
         write_shipments(folder, replace(read_shipments(folder), repository=repository))
-        if config.backups and folder.root / config.backups.directory != folder.backups:
-            options.announce(f"Delete {folder.backups} once the recovered cluster has enough backups of its own.")
         site.backups.rename(folder.backups)  # This comes last, because it tells a repetition not to download.
     finally:
         shutil.rmtree(site.root, ignore_errors=True)
+    return losses
 
 
 def download_earlier(
@@ -88,26 +104,35 @@ def download_earlier(
     if not (directory := next(filter(read_address, (folder.offsite_keys, site.offsite_keys)), None)):
         return
     options.announce("No local backup is old enough, so the off-site repository is searched.")
-    restic = Restic(directory, site.shipment_cache)
-    snapshots = [snapshot for snapshot in restic.list_snapshots() if BACKUP in snapshot.tags]
-    sources = {name: each.id for each in snapshots for name in each.names if Path(name).match(BACKUP_NAME_PATTERN)}
+    salvage = Salvage(Restic(directory, site.shipment_cache), keys, options)
+    sources = {name for name in salvage.list_backups() if Path(name).match(BACKUP_NAME_PATTERN)}
     limit = datetime.fromtimestamp(order.to_us // 1_000_000, UTC).strftime(NAME_FORMAT)
     names = {name for name in sources if name <= limit} - {backup.path.name for backup in order.backups}
     for name in sorted(names, reverse=True):
         shutil.rmtree(site.backups, ignore_errors=True)
         options.announce(f"Downloading the backup {name}.")
-        selection = sources[name], f"--include=/{name}", f"--target={site.backups}"
-        restic.run("restore", "--no-lock", *selection, timeout_s=TRANSFER_TIMEOUT_S)
-        try:
-            yield open_backup(
-                site.backups / name, keys.backup, keys.cluster_id, unauthenticated=options.is_unauthenticated
-            )
-        except BackupError as error:
-            if error.problem is not Problem.DAMAGED:  # The earlier ones would have the same problem.
-                raise
-            options.announce(f"skipping a backup: {error.cause}")
+        if salvage.fetch_backup(name, site.backups):
+            yield salvage.open_backup(site.backups / name)  # If this fails, it would for the earlier ones too.
     if sources:
         options.announce(f"The oldest backup in the repository is {min(sources)}.")
+
+
+def fetch_newest(
+    salvage: Salvage, keys: Keys, options: RecoveryOptions, site: ClusterFolder, only: str = ""
+) -> Backup:
+    """Download the backups and the commit log into ``site``, and return the newest backup that can be opened.
+
+    ``only`` is as in `Salvage.fetch_backups`. Raises `CommandError` or OSError.
+    """
+    site.root.mkdir(mode=0o700, parents=True, exist_ok=True)
+    salvage.fetch_backups(site.backups, only)
+    if salvage.damage and not any(site.backups.glob(f"*/{MANIFEST}")):
+        raise CommandError(f"{' '.join(salvage.damage)} No backup is usable: pass another copy with --backup")
+    quiet = structs.replace(options, announce=lambda _: None)
+    backups, _ = quiet.find_backups([site.backups], keys.backup, keys.cluster_id, is_required=True)
+    # The recovery may have to fall back to a backup that is older, but intact.
+    salvage.fetch_log(site.root / COMMIT_LOG, backups[-1] if salvage.has_kept_damaged else backups[0])
+    return backups[0]
 
 
 def _unpack_keys(keys: Keys, site: ClusterFolder) -> None:
@@ -116,24 +141,15 @@ def _unpack_keys(keys: Keys, site: ClusterFolder) -> None:
             atomic_write(site.root / name, content)
 
 
-def _fetch(folder: ClusterFolder, keys: Keys, options: RecoveryOptions, site: ClusterFolder) -> None:
+def _fetch(folder: ClusterFolder, keys: Keys, options: RecoveryOptions, site: ClusterFolder) -> list[str]:
     """Give ``site`` the newest snapshots, and the cluster.yaml that the recovery will use."""
     _unpack_keys(keys, site)
-    restic = Restic(site.offsite_keys, site.shipment_cache)
-    snapshots = restic.list_snapshots()
-    for tag, noun, target in ((BACKUP, "backups", site.backups), (LOG, "commit log", site.root / COMMIT_LOG)):
-        target.mkdir(mode=0o700)
-        if snapshot := find_newest(snapshots, tag):
-            shipped_at = datetime.fromtimestamp(snapshot.time_s, UTC)
-            options.announce(f"Downloading the {noun}, as shipped at {shipped_at:%Y-%m-%d %H:%M:%S} UTC.")
-            restic.run("restore", "--no-lock", snapshot.id, f"--target={target}", timeout_s=TRANSFER_TIMEOUT_S)
-        elif tag == BACKUP:
-            raise CommandError("the repository contains no backup: use newer keys, or pass a backup with --backup")
+    salvage = Salvage(Restic(site.offsite_keys, site.shipment_cache), keys, options)
     # The configuration decides where files are written, so it must come from an authenticated backup.
-    quiet = structs.replace(options, announce=lambda _: None)
-    backups, _ = quiet.find_backups([site.backups], keys.backup, keys.cluster_id, is_required=True)
+    backup = fetch_newest(salvage, keys, options, site)
     is_provided = folder.config.exists() and not is_unedited_template(folder.config)
-    atomic_write(site.config, folder.config.read_bytes() if is_provided else backups[0].read(folder.config_name))
+    atomic_write(site.config, folder.config.read_bytes() if is_provided else backup.read(folder.config_name))
+    return salvage.losses
 
 
 def _install_log(source: Path, target: Path, folder: ClusterFolder) -> None:

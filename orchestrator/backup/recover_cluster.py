@@ -17,7 +17,7 @@ from interbank.money import parse_amount
 from nodes.common.errors import CommandError, ConfigError
 from nodes.common.files import atomic_write
 from nodes.common.local_time import set_zone
-from nodes.common.location import MANIFEST, Location
+from nodes.common.location import MANIFEST, Location, LogLocation
 from nodes.common.lock import cluster_lock, is_held
 from nodes.control.codes import EventCode
 from nodes.core.limits import UserLimits
@@ -112,15 +112,22 @@ def _confirm_and_hold(
     atomic_write(folder.recovered, b"")
 
 
-def rehearse(folder: ClusterFolder, options: RecoveryOptions, parent: Path | None = None) -> RecoveryResult:
+def rehearse(
+    folder: ClusterFolder,
+    options: RecoveryOptions,
+    parent: Path | None = None,
+    logs: Sequence[LogLocation] | None = None,
+) -> RecoveryResult:
     """Recover all databases into temporary SQLite files, audit them in full, and delete them.
 
     This only reads the configuration, the keys, the backups and the commit logs, so the cluster can be running.
-    The files are created in ``parent``, or else in TMPDIR. Raises `CommandError` if a recovery would fail.
+    The files are created in ``parent``, or else in TMPDIR. ``logs`` replaces the cluster's own commit logs.
+    Raises `CommandError` if a recovery would fail.
     """
     with sigterm_as_ctrl_c(), _scratch(folder, parent) as scratch:
-        filled, order = _prepare(folder, options, scratch)
-        if options.keys and order.backups:  # Prove that the saved keys would also suffice on a new machine.
+        filled, order = _prepare(folder, options, scratch, logs)
+        # Prove that the saved keys would also suffice on a new machine, unless this is one.
+        if options.keys and order.backups and folder.ca_certificate.exists():
             empty = ClusterFolder(scratch.root / "new", folder.config_name)
             _fill(empty, order.backups, find_keys(empty, options.keys), options, empty)
         locations = {node: scratch.database(node) for node in filled.config.nodes}
@@ -137,17 +144,20 @@ def _scratch(folder: ClusterFolder, parent: Path | None = None) -> Iterator[Clus
 
 
 def _prepare(
-    folder: ClusterFolder, options: RecoveryOptions, into: ClusterFolder | None
+    folder: ClusterFolder,
+    options: RecoveryOptions,
+    into: ClusterFolder | None,
+    logs: Sequence[LogLocation] | None = None,
 ) -> tuple[Filled, RecoveryOrder]:
     """Find the keys, backups and logs. Write any missing configuration to ``folder``, or else to ``into``."""
     keys = find_keys(folder, options.keys)
-    is_downloaded = needs_download(folder, keys, options)
+    is_downloaded, losses = needs_download(folder, keys, options), []
     if is_downloaded and into:
         site = ClusterFolder(into.root / "download", folder.config_name)
-        download_apart(folder, keys, options, site)
+        losses = download_apart(folder, keys, options, site)
         folder, options = site, replace(options, backup=site.backups)
     elif is_downloaded:
-        download(folder, keys, options)
+        losses = download(folder, keys, options)
     written = list_backup_directories(folder)
     backups, errors = options.find_backups(
         [folder.backups, *written], keys.backup, folder.read_cluster_id(), is_required=not folder.config.exists()
@@ -162,17 +172,23 @@ def _prepare(
             options.announce(note)
     config = filled.config
     if is_downloaded and not config.offsite:
-        options.announce(f"The backup's {folder.config_name} lacks `backups.offsite`: add it before `cluster up`.")
+        options.announce(
+            f"The backup's {folder.config_name} has no valid `backups.offsite`: set it before `cluster up`."
+        )
     scale_deadlines(config.gateway.payment_timeout)  # On a new machine, cluster.yaml has only just arrived.
     set_zone(ZoneInfo(config.time_zone))
     own_ledgers = {name: True for name, bank in config.banks.items() if bank.ledger}
-    heads = Heads(config.commit_logs(folder), keys.commit_log, unauthenticated=options.is_unauthenticated)
+    heads = Heads(
+        config.commit_logs(folder) if logs is None else logs,
+        keys.commit_log,
+        unauthenticated=options.is_unauthenticated,
+    )
     ceilings = {name: bank.ceiling for name, bank in config.banks.items()}
     declared = _read_declared(config)
     return filled, replace(
         options.order(heads, backups, reports=folder.logs),
         backup_traces=records or ([folder.backups] if errors else []),
-        losses=find_lost_revocations(config.folder, keys, heads),
+        losses=[*losses, *find_lost_revocations(config.folder, keys, heads)],
         declared=declared or (),
         has_current_users_file=declared is not None and not filled.is_from_backup,
         ceilings={

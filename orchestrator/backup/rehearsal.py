@@ -1,5 +1,8 @@
 """Rehearses a recovery from the scheduled backups, and records the result for the status.
 
+If the cluster has an off-site repository, the rehearsal downloads the newest backup and the commit log from there,
+as a new machine would.
+
 Each backup inherits the indexes of the previous one, and only a rehearsal checks them. The supervisor runs this
 rehearsal unattended, so it works in state/, where a real recovery needs the same room, and where the next run
 finds the files of a killed one. TMPDIR is often in memory, and too small.
@@ -7,22 +10,33 @@ finds the files of a killed one. TMPDIR is often in memory, and too small.
 
 import shutil
 from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from msgspec.structs import replace
 
 from nodes.common.errors import CommandError, ConfigError
 from nodes.common.lock import file_lock
 from nodes.recovery.manifest import Backup, Problem, find_backups
 from nodes.recovery.options import RecoveryOptions
+from nodes.recovery.replay import Heads
 from nodes.recovery.result import RecoveryResult
-from orchestrator.admin.disk_forecast import REHEARSAL_FACTOR
+from orchestrator.admin.disk_forecast import estimate_rehearsal_factor
 from orchestrator.admin.disks import list_backup_directories
 from orchestrator.admin.doctor import DISK_FULL
+from orchestrator.backup.download import fetch_newest
+from orchestrator.backup.keys import find_keys
+from orchestrator.backup.log_gap import explain_gap, locate_logs
 from orchestrator.backup.recover_cluster import rehearse
+from orchestrator.backup.restic import TRANSFER_TIMEOUT_S, Restic
+from orchestrator.backup.salvage import Salvage
 from orchestrator.backup.take import measure_databases
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.paths import COMMIT_LOG, ClusterFolder
 from orchestrator.output.formats import format_size
 from orchestrator.pki.hmac_keys import require_backup_key
 from orchestrator.supervisor.checks import describe_failed_rehearsal, write_result
+from orchestrator.supervisor.shipments import read_shipments
 
 _LOCK_TIMEOUT_S = 60.0
 
@@ -37,21 +51,61 @@ def is_scheduled(folder: ClusterFolder, options: RecoveryOptions) -> bool:
 
 def rehearse_and_record(folder: ClusterFolder, options: RecoveryOptions) -> RecoveryResult:
     """Run `rehearse`, and also raise `CommandError` if the recovery had to do without the newest backup."""
-    with file_lock(folder.rehearsal / "rehearsal.lock", timeout_s=_LOCK_TIMEOUT_S):
+    with file_lock(folder.rehearsal_lock, timeout_s=_LOCK_TIMEOUT_S):
         try:
-            before = _find_newest(folder)
-            _make_room(folder, before)
-            result = rehearse(folder, options, folder.rehearsal)
-            if not any(_has_used(result, backup) for backup in (before, _find_newest(folder))):
-                raise CommandError(
-                    f"a recovery would succeed, but could not use all of the newest backup, {before.path}: check"
-                    " its disk, and run `cluster backup --from-scratch`"
-                )
+            config, before = load_config(folder.config), _find_newest(folder)
+            _make_room(folder, before, estimate_rehearsal_factor(config))
+            if config.offsite:
+                result = _rehearse_shipped(folder, options)
+            else:
+                result = _rehearse_local(folder, options, before)
         except (CommandError, ConfigError, OSError) as error:
             write_result(folder.rehearsal_result, describe_failed_rehearsal(error))
             raise
         write_result(folder.rehearsal_result, None)
     return result
+
+
+def _rehearse_local(folder: ClusterFolder, options: RecoveryOptions, before: Backup) -> RecoveryResult:
+    result = rehearse(folder, options, folder.rehearsal)
+    if not any(_has_used(result, backup) for backup in (before, _find_newest(folder))):
+        raise _describe_unused(before.path)
+    return result
+
+
+def _rehearse_shipped(folder: ClusterFolder, options: RecoveryOptions) -> RecoveryResult:
+    keys = find_keys(folder, None)
+    with TemporaryDirectory(prefix="cluster-", dir=folder.rehearsal) as root:
+        site = ClusterFolder(Path(root).resolve(), folder.config_name)
+        # The backups and the log match between two shipments. Later ones see the rehearsal, and do not prune.
+        with file_lock(folder.shipment_lock, timeout_s=TRANSFER_TIMEOUT_S):
+            if not (names := read_shipments(folder).backup_names):
+                raise CommandError("no backup has been shipped yet: run `cluster ship`")
+            salvage = Salvage(Restic(folder.offsite_keys, site.shipment_cache), keys, options)
+        backup = fetch_newest(salvage, keys, options, site, only=names[0])
+        logs = locate_logs((site.root / COMMIT_LOG).iterdir())
+        # A log that was shipped during payments has a head file that is slightly ahead, which counts as a loss.
+        result = rehearse(folder, replace(options, backup=site.backups, confirm=lambda _: None), site.root, logs)
+        if salvage.damage:
+            raise CommandError(
+                f"a recovery would succeed, but the repository is damaged ({' '.join(salvage.damage)}): follow"
+                " docs/how-to/backup.md#replace-a-damaged-repository"
+            )
+        if gap := explain_gap(Heads(logs, keys.commit_log), backup):
+            raise CommandError(
+                f"the shipped commit log does not continue the backup {backup.path.name} ({gap}): run"
+                " `cluster backup` and `cluster ship`"
+            )
+        if not _has_used(result, backup):
+            raise _describe_unused(Path(backup.path.name))
+    return result
+
+
+def _describe_unused(backup: Path) -> CommandError:
+    return CommandError(
+        f"a recovery would succeed, but could not use all of the newest backup, {backup}: check its disk, and run"
+        " `cluster backup --from-scratch`"
+    )
 
 
 def _find_newest(folder: ClusterFolder) -> Backup:
@@ -66,11 +120,11 @@ def _find_newest(folder: ClusterFolder) -> Backup:
     return backups[0]
 
 
-def _make_room(folder: ClusterFolder, backup: Backup) -> None:
+def _make_room(folder: ClusterFolder, backup: Backup, factor: float) -> None:
     """Delete the files of a killed rehearsal, and refuse to fill the disk on which the nodes write."""
     for leftover in folder.rehearsal.glob("cluster-*"):
         shutil.rmtree(leftover)
-    needed = DISK_FULL + int(REHEARSAL_FACTOR * measure_databases(ClusterFolder(backup.path)))
+    needed = DISK_FULL + int(factor * measure_databases(ClusterFolder(backup.path)))
     if shutil.disk_usage(folder.rehearsal).free < needed:
         raise CommandError(
             f"a rehearsal needs {format_size(needed)} in {folder.rehearsal}: free some space, or mount a larger"

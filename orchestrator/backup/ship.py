@@ -1,17 +1,18 @@
 """Implements `cluster ship`, which copies the backups and the commit log to a restic repository.
 
 A snapshot contains either all local backups or all local commit logs, so the newest snapshot of each kind is all
-that a recovery needs, unless it goes back further in time. A snapshot's tags name its kind and its timeline, and
-its host names the cluster directory.
+that a recovery needs, unless it goes back further in time. A snapshot's tags name its kind, its timeline and its
+serial number, and its host names the cluster directory.
 
 - A repository is created only if this cluster has never seen one at that address.
 - The repository belongs to the directory that made the newest snapshot, and no other directory writes to it.
 - The owner makes a snapshot at least every `_HEARTBEAT_S`. A recovered cluster therefore takes over once the owner
   has been silent since the recovery and for `_SILENCE_S`, which never happens to a copy of a running cluster.
-- Each owner's timelines are thinned out separately, so a new history never displaces the snapshots of an old one.
-  The last snapshots of a former history never expire, because a wrong clock would otherwise delete them.
+- A daily check reads a share of the data. It never gets past a damaged share, so its warning lasts as long as the
+  damage, and no snapshot is deleted meanwhile.
 """
 
+import json
 import socket
 import time
 from contextlib import suppress
@@ -24,23 +25,29 @@ from typing import NamedTuple
 
 from nodes.common.errors import CommandError
 from nodes.common.hung_disk import within_timeout
-from nodes.common.lock import file_lock
+from nodes.common.lock import file_lock, is_held
 from nodes.core.process_names import GATEWAY
-from nodes.recovery.manifest import find_backups
+from nodes.recovery.manifest import Backup, find_backups
+from nodes.recovery.replay import Heads
 from nodes.storage.commit_log import list_timelines
+from orchestrator.admin.recovery_risks import explain_unknown_address, list_recovery_risks
+from orchestrator.backup.log_gap import explain_gap, locate_logs
 from orchestrator.backup.restic import (
     BACKUP,
     LOG,
+    SERIAL,
     TRANSFER_TIMEOUT_S,
     RepositoryMissing,
     Restic,
+    ResticFailed,
     Snapshot,
     SnapshotIncomplete,
     find_newest,
 )
+from orchestrator.backup.thinning import select_expired
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.topology import ClusterConfig
-from orchestrator.pki.hmac_keys import require_backup_key
+from orchestrator.pki.hmac_keys import read_hmac_key, require_backup_key
 from orchestrator.pki.key_file import unsaved_keys_warning
 from orchestrator.pki.offsite_keys import ensure_offsite_keys
 from orchestrator.supervisor.shipments import ShipmentRecord, read_shipments, write_shipments
@@ -51,11 +58,11 @@ _SILENCE_S = 600.0
 _LOCK_TIMEOUT_S = 60.0
 _LOG_TIMEOUT_S = 900.0
 _ATTEMPTS = 3
-_PRUNE_INTERVAL_S = 86_400.0
-_PRUNE_RETRY_S = 3600.0
-_THINNING = "--keep-daily=70", "--keep-weekly=54"
-_POLICY = {BACKUP: ("--keep-within=14d", *_THINNING), LOG: ("--keep-within=2h", *_THINNING)}
-"""A snapshot may contain only the last day or two, so the repository's depth must come from their number."""
+_DAY_S = 86_400.0
+_RETRY_S = 3600.0
+_SHARES = 28
+"""restic divides the packs into this many shares by their IDs, and the check reads one for each day."""
+_FORGET_BATCH = 1000
 _NOT_SHIPPED = "owner", ".*.part"
 
 
@@ -69,13 +76,18 @@ class _Source(NamedTuple):
     segments: frozenset[Path] = frozenset()
 
 
-def ship(config: ClusterConfig, backups: Path, logs: Path, *, init: bool, take_over: bool) -> ShipmentRecord:
-    """Ship what is new in the directories ``backups`` and ``logs``, and prune and check the repository daily.
+def ship(
+    config: ClusterConfig, backups: Path, logs: Path, *, init: bool, take_over: bool, check: bool = False
+) -> ShipmentRecord:
+    """Ship what is new in the directories ``backups`` and ``logs``, and check and prune the repository daily.
 
     ``init`` allows replacing a repository that has vanished, and ``take_over`` allows writing to that of another
-    cluster directory. Raises `CommandError`, but first ships whatever can be shipped.
+    cluster directory. With ``check``, all data is checked now. Raises `CommandError`, but first ships whatever can
+    be shipped.
     """
     with file_lock(config.folder.shipment_lock, timeout_s=_LOCK_TIMEOUT_S):
+        if problem := explain_unknown_address(config):
+            raise CommandError(problem)
         ensure_offsite_keys(config)
         shipment = _Shipment(config)
         shipment.open(init=init, take_over=take_over)
@@ -84,10 +96,15 @@ def ship(config: ClusterConfig, backups: Path, logs: Path, *, init: bool, take_o
             shipment.send_backups(backups)
         finally:
             shipment.send_log(logs, [member.name for member in config.members_of(GATEWAY)])
-        shipment.prune()
+        shipment.maintain(reads_all=check)
         unsaved_s = time.time()
         shipment.update(done_s=unsaved_s, unsaved_keys_s=unsaved_s if unsaved_keys_warning(config.folder) else 0.0)
         return shipment.record
+
+
+def _count_due_shares(read_s: float, now_s: float) -> int:
+    """Return how many shares the check must read now: one for each day since the Unix time ``read_s``."""
+    return min(max(1, int((now_s - read_s) // _DAY_S)), _SHARES)
 
 
 def list_shipped_backups(config: ClusterConfig) -> set[str]:
@@ -96,7 +113,7 @@ def list_shipped_backups(config: ClusterConfig) -> set[str]:
     The record alone would miss a repository that is lost, and the listing alone would trust a partial snapshot.
     """
     folder, record = config.folder, read_shipments(config.folder)
-    if names := record.list_safe_backups(config.offsite):
+    if (names := record.list_safe_backups(config.offsite)) and not list_recovery_risks(config):
         with suppress(CommandError, OSError):  # The shipments' own warning reports the cause.
             restic = Restic(folder.offsite_keys, folder.shipment_cache)
             newest = find_newest(restic.list_snapshots(), BACKUP)
@@ -114,9 +131,10 @@ def identify_address(address: str) -> str:
 def check_owner(snapshots: list[Snapshot], host: str, recovered_s: float, now_s: float) -> str:
     """Return why ``host`` must not write to a repository with these snapshots, or an empty string.
 
-    ``recovered_s`` is the Unix time of a recovery since the last shipment, or 0.
+    The snapshots are ordered oldest first. ``recovered_s`` is the Unix time of a recovery since the last
+    shipment, or 0.
     """
-    newest = max((snapshot for snapshot in snapshots if snapshot.host.startswith(_HOST_PREFIX)), default=None)
+    newest = next((snapshot for snapshot in reversed(snapshots) if snapshot.host.startswith(_HOST_PREFIX)), None)
     if newest is None or newest.host == host:
         return ""
     remedy = "If that cluster is gone for good, run `cluster ship --take-over`"
@@ -139,7 +157,8 @@ class _Shipment:
         self._restic = Restic(self._folder.offsite_keys, self._folder.shipment_cache)
         self._host = _identify_directory(self._folder)
         self._snapshots: list[Snapshot] = []
-        self._newest_s = 0.0
+        self._serial = 0
+        self._newest_backup: Backup | None = None
         self.record = read_shipments(self._folder)
 
     def update(self, **changes: object) -> None:
@@ -154,23 +173,30 @@ class _Shipment:
             if self.record.repository == repository and not init:
                 raise CommandError(f"{error}, or run `cluster ship --init` if it is lost for good") from None
             self._restic.run("init")
-            self.update(prune_error="")
+            self.update(repository="")  # Nothing that is known about the former repository applies to this one.
         if self.record.repository != repository:
             self.record = ShipmentRecord(repository=repository, recovered_s=self.record.recovered_s)
         self.update(setting=self._setting)
         problem = check_owner(self._snapshots, self._host, self.record.recovered_s, time.time())
         if problem and not take_over:
             raise CommandError(problem)
-        self._newest_s = self._snapshots[-1].time_s if self._snapshots else 0.0
+        self._serial = self._snapshots[-1].serial if self._snapshots else 0
+        if not self.record.key_files:
+            self.update(key_files=self._hash_key_files())
 
     def send_backups(self, directory: Path) -> None:
-        source = None
-        with suppress(OSError):  # The backups' own warning reports that disk.
-            source = within_timeout(directory, partial(_list_backups, self._folder, directory))
-        if source and (source.version != self.record.backups_version or not self._has_own(BACKUP)):
-            self._send(BACKUP, source, TRANSFER_TIMEOUT_S)
-            self.update(backups_version=source.version, backup_names=source.names)
-        self.update(has_backup=bool(source or find_newest(self._snapshots, BACKUP)))
+        began_s = time.time()
+        try:
+            backups = within_timeout(directory, partial(_list_backups, self._folder, directory))
+        except OSError:  # If this lasts, the shipment becomes overdue.
+            return
+        if backups:
+            self._newest_backup, source = backups[0], _describe_backups(backups)
+            if source.version != self.record.backups_version or not self._has_own(BACKUP):
+                self._send(BACKUP, source, TRANSFER_TIMEOUT_S)
+                self.update(backups_version=source.version, backup_names=source.names)
+        # Earlier snapshots do not count, because their backups may need keys that have been replaced.
+        self.update(has_backup=bool(backups), backups_shipped_s=began_s)
 
     def send_log(self, root: Path, members: list[str]) -> None:
         for _ in range(_ATTEMPTS):
@@ -178,6 +204,7 @@ class _Shipment:
             is_recent = 0 <= began_s - self.record.log_snapshot_s < _HEARTBEAT_S
             if is_recent and source.version == self.record.log_version and self._has_own(LOG):
                 self.update(shipped_s=began_s)
+                self._look_for_gap(source)
                 return
             try:
                 self._send(LOG, source, _LOG_TIMEOUT_S)
@@ -188,41 +215,104 @@ class _Shipment:
             # If the gateway has closed a segment meanwhile, the snapshot may lack it.
             if _require_logs(root, members).segments == source.segments:
                 self.update(shipped_s=began_s, log_snapshot_s=began_s, log_version=source.version, recovered_s=0.0)
+                self._look_for_gap(source)
                 return
             self._forget_last()
         raise CommandError("the commit log's segments changed during every snapshot: run `cluster ship` again")
 
-    def prune(self) -> None:
+    def _look_for_gap(self, logs: _Source) -> None:
+        """Record whether the shipped log continues the newest shipped backup.
+
+        This reads a day's records, so it is repeated only for new segments, a new backup or a new daily check.
+        """
+        version = _hash([sorted(logs.segments), self.record.backups_version, self.record.pruned_s])
+        if self._newest_backup and (self.record.log_gap or version != self.record.continuity_version):
+            key = read_hmac_key(self._folder, self._folder.commit_log_key)
+            gap = explain_gap(
+                Heads(locate_logs(logs.directory / name for name in logs.names), key), self._newest_backup
+            )
+            if _require_logs(logs.directory, logs.names).segments == logs.segments:
+                self.update(log_gap=gap, continuity_version=version)
+
+    def maintain(self, *, reads_all: bool) -> None:
+        """Check and prune the repository if that is due. Raises `CommandError` until both have succeeded."""
         now_s = time.time()
-        interval_s = _PRUNE_RETRY_S if self.record.prune_error else _PRUNE_INTERVAL_S
         if not self.record.pruned_s:
             self.update(pruned_s=now_s)
-        elif not 0 <= now_s - self.record.pruned_s < interval_s:
-            self.update(pruned_s=now_s, prune_error="it was interrupted")
+        interval_s = _RETRY_S if self.record.prune_error or self.record.check_error else _DAY_S
+        # A rehearsal reads the repository without a lock, so that shipping continues.
+        is_rehearsing = is_held(self._folder.rehearsal_lock)
+        if reads_all and is_rehearsing:
+            raise CommandError("a rehearsal is reading the repository: repeat this command when it has ended")
+        if reads_all or not (0 <= now_s - self.record.pruned_s < interval_s or is_rehearsing):
+            read_s = self.record.read_s or self.record.pruned_s
+            self.update(read_s=read_s, pruned_s=now_s, prune_error="it was interrupted")
             try:
-                self._prune_and_check()
+                self._check(now_s, reads_all=reads_all)
+                self._prune()
                 self.update(prune_error="")
             except CommandError as error:
                 self.update(prune_error=str(error))
+        if problem := self.record.describe_failed_check():
+            raise CommandError(f"everything was shipped, but {problem}")
         if self.record.prune_error:
             raise CommandError(f"everything was shipped, but the daily check failed: {self.record.prune_error}")
 
-    def _prune_and_check(self) -> None:
-        for tag, rules in _POLICY.items():
-            selection = f"--tag={tag}", "--group-by=host,tags"
-            self._restic.run("forget", *selection, *rules, timeout_s=TRANSFER_TIMEOUT_S)
+    def _check(self, now_s: float, *, reads_all: bool) -> None:
+        """Read the shares that are due. A shipment trusts the index and its cache, so it notices no damage."""
+        due = _SHARES if reads_all else _count_due_shares(self.record.read_s, now_s)
+        self.update(read_s=min(max(self.record.read_s, now_s - _SHARES * _DAY_S), now_s - due * _DAY_S))
+        try:
+            # After a failure, going share by share finds the damaged one, and later attempts read only that.
+            if reads_all or (due == _SHARES and not self.record.check_error):
+                self._restic.run("check", "--read-data", timeout_s=TRANSFER_TIMEOUT_S)
+                self.update(read_s=now_s)
+            else:
+                for _ in range(due):
+                    share = self.record.last_share % _SHARES + 1
+                    self._restic.run(
+                        "check", f"--read-data-subset={share}/{_SHARES}", timeout_s=TRANSFER_TIMEOUT_S
+                    )
+                    self.update(last_share=share, read_s=self.record.read_s + _DAY_S)
+            self._check_key_files()
+        except ResticFailed as error:
+            self.update(check_error=error.cause)
+            raise
+        self.update(check_error="")
+
+    def _check_key_files(self) -> None:
+        """`restic check` ignores the key files, but a later release of restic refuses one that has changed."""
+        known, found = self.record.key_files, self._hash_key_files()
+        for name, digest in found.items():
+            if not digest or known.get(name, digest) != digest:
+                raise ResticFailed("check", f"the key file {name[:8]} is damaged")
+        self.update(key_files=found)
+
+    def _hash_key_files(self) -> dict[str, str]:
+        digests = dict.fromkeys(self._restic.run("list", "keys", "--no-lock").split(), "")
+        for name in digests:
+            with suppress(ResticFailed, ValueError):
+                digests[name] = _hash(
+                    sorted(json.loads(self._restic.run("cat", "key", name, "--no-lock")).items())
+                )
+        return digests
+
+    def _prune(self) -> None:
+        expired = [snapshot.id for snapshot in select_expired(self._restic.list_snapshots())]
+        for start in range(0, len(expired), _FORGET_BATCH):
+            self._restic.run("forget", *expired[start : start + _FORGET_BATCH], timeout_s=TRANSFER_TIMEOUT_S)
         self._restic.run("prune", timeout_s=TRANSFER_TIMEOUT_S)
-        # A shipment trusts the index, so it would not notice that the storage has lost files.
-        self._restic.run("check", timeout_s=TRANSFER_TIMEOUT_S)
 
     def _has_own(self, tag: str) -> bool:
         newest = find_newest(self._snapshots, tag)
         return newest is not None and newest.host == self._host
 
     def _send(self, tag: str, source: _Source, timeout_s: float) -> None:
-        # The new snapshot must be the newest, even if an earlier one was made by a clock that was ahead.
-        self._newest_s = max(int(time.time()), int(self._newest_s) + 1)
-        options = [f"--time={datetime.fromtimestamp(self._newest_s, UTC):%Y-%m-%d %H:%M:%S}"]
+        self._serial += 1
+        options = [
+            f"--time={datetime.fromtimestamp(time.time(), UTC):%Y-%m-%d %H:%M:%S}",
+            f"--tag={SERIAL}{self._serial}",
+        ]
         options += [f"--host={self._host}", f"--tag={tag}", f"--tag=timeline-{source.timeline}"]
         options += [f"--exclude={name}/{pattern}" for name in source.names for pattern in _NOT_SHIPPED]
         if parent := find_newest(self._snapshots, tag):
@@ -236,7 +326,7 @@ class _Shipment:
     def _forget_last(self) -> None:
         """Remove the snapshot that `_send` has just made, so that no recovery chooses it."""
         for snapshot in self._restic.list_snapshots():
-            if (snapshot.host, snapshot.time_s) == (self._host, self._newest_s):
+            if (snapshot.host, snapshot.serial) == (self._host, self._serial):
                 self._restic.run("forget", snapshot.id)
 
 
@@ -249,14 +339,16 @@ def _identify_directory(folder: ClusterFolder) -> str:
     return _HOST_PREFIX + sha256(identity).hexdigest()[:12]
 
 
-def _list_backups(folder: ClusterFolder, directory: Path) -> _Source | None:
+def _list_backups(folder: ClusterFolder, directory: Path) -> list[Backup]:
     directory = directory.resolve()
     backups, _ = find_backups(directory, require_backup_key(folder), folder.read_cluster_id())
-    if not (backups := [backup for backup in backups if backup.path.parent == directory]):
-        return None
+    return [backup for backup in backups if backup.path.parent == directory]
+
+
+def _describe_backups(backups: list[Backup]) -> _Source:
     names = [path.name for backup in backups for path in (backup.path, backup.keep_marker) if path.exists()]
     version = _hash([names, [backup.manifest.created_at_us for backup in backups]])
-    return _Source(directory, names, backups[0].manifest.timeline, version)
+    return _Source(backups[0].path.parent, names, backups[0].manifest.timeline, version)
 
 
 def _require_logs(root: Path, members: list[str]) -> _Source:

@@ -34,7 +34,7 @@ def save(*, target: Path, output: str, folder: ClusterFolder) -> None:
     gzipped tar archive that only you can read. It is not encrypted, and anyone who has it controls the cluster, so
     encrypt it, for example with `gpg --symmetric FILE`, and keep it apart from the backups.
 
-    `cluster doctor` tells you when the keys must be saved again.
+    `cluster status` tells you when the keys must be saved again.
 
     \b
     Examples:

@@ -87,7 +87,8 @@ def recovery_options(command: Callable[..., None]) -> Callable[..., None]:
     is_flag=True,
     help="Recover all databases from the backup and the commit log into a temporary directory, run a full audit,"
     " and delete the result. The cluster can keep running, and is not changed. With the section `backups` in"
-    " cluster.yaml, the supervisor does this every month, and `cluster status` warns if it has failed.",
+    " cluster.yaml, the supervisor does this every month, and `cluster status` warns if it has failed. With"
+    " `backups.offsite`, the backup and the log are downloaded from the repository.",
 )
 @recovery_options
 @lifeline_option

@@ -18,26 +18,32 @@ from orchestrator.output.errors import sigterm_as_ctrl_c
     is_flag=True,
     help="Use a repository to which another cluster directory shipped last. That cluster then stops shipping.",
 )
+@click.option(
+    "--check", is_flag=True, help="Read and check all data in the repository, instead of the daily share."
+)
 @click.option("-q", "--quiet", is_flag=True, help="Print only errors.")
 @lifeline_option
 @output_option
 @folder_option
-def ship(*, init: bool, take_over: bool, quiet: bool, output: str, folder: ClusterFolder) -> None:
+def ship(*, init: bool, take_over: bool, check: bool, quiet: bool, output: str, folder: ClusterFolder) -> None:
     """Copy the backups and the commit log to the restic repository in `backups.offsite`.
 
     The supervisor runs this command every minute. The first run generates a password and creates the repository,
-    and one run a day deletes old snapshots. On a new machine, `cluster recover --keys FILE` downloads everything.
+    and one run a day checks a share of the data, and deletes old snapshots. On a new machine,
+    `cluster recover --keys FILE` downloads everything.
 
     \b
     Examples:
       cluster ship
+      cluster ship --check
       cluster ship --take-over
     """
+    from orchestrator.admin.recovery_risks import check_copies
     from orchestrator.backup import ship as shipping
     from orchestrator.config.cluster_yaml import load_config
 
     config = load_config(folder.config)
-    if not config.offsite:
+    if not (config.offsite or config.has_unknown_offsite):
         raise CommandError(f"there is no repository to ship to: set `backups.offsite` in {folder.config}")
     require_certificates(folder)
     backups, logs = config.backup_directory, config.commit_log_root
@@ -46,10 +52,15 @@ def ship(*, init: bool, take_over: bool, quiet: bool, output: str, folder: Clust
 
         backups, logs = Path(BACKUPS_PATH), Path(COMMIT_LOG_PATH)
     with sigterm_as_ctrl_c():
-        record = shipping.ship(config, backups, logs, init=init, take_over=take_over)
+        record = shipping.ship(config, backups, logs, init=init, take_over=take_over, check=check)
     lines = ["The repository contains the commit log and the backups."]
     if not record.has_backup:
         lines = ["The repository contains the commit log, but no backup yet: run `cluster backup`."]
+    if record.log_gap:
+        lines.append(
+            f"warning: the commit log does not continue the backup ({record.log_gap}): run `cluster backup`"
+        )
+    lines += (f"warning: {risk.text}" for risk in check_copies(config, is_real=False))
     if record.unsaved_keys_s:
         lines.append("warning: a recovery needs keys that have not been saved: run `cluster keys save FILE`")
     if not quiet:

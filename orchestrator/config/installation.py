@@ -1,12 +1,13 @@
 """The files that `cluster init` writes for a real installation, which has every safeguard and no demo users."""
 
+import os
 from dataclasses import dataclass, fields
 from pathlib import Path
 
 import yaml
 
 from nodes.common.errors import CommandError, ConfigError
-from orchestrator.config import alert_urls
+from orchestrator.config import alert_urls, offsite_address
 from orchestrator.config.cluster_yaml import parse_config
 from orchestrator.config.paths import CONFIG_NAME, create_files
 from orchestrator.config.schema import AlertsConfig, ApiConfig, BackupsConfig, ConsoleConfig, GatewayConfig
@@ -58,10 +59,14 @@ class Installation:
         if self.offsite is None:
             text = text.replace("\nbackups:\n", f"\nbackups:\n{_OFFSITE_HINT}", 1)
         problems = [f"--bank: {bank!r} is given twice" for bank in self.banks if self.banks.count(bank) > 1]
+        if self.offsite is not None and (problem := _explain_offsite(self.offsite.strip())):
+            problems.append(f"--offsite: {problem}")
         try:
             parse_config(text, root.absolute() / CONFIG_NAME)
         except ConfigError as error:
-            problems += [f"{_option_for(issue.key)}: {issue.message}" for issue in error.issues]
+            is_reported = any(problem.startswith("--offsite") for problem in problems)
+            issues = [issue for issue in error.issues if not (is_reported and issue.key == "backups.offsite")]
+            problems += [f"{_option_for(issue.key)}: {issue.message}" for issue in issues]
         if problems:
             raise CommandError("\n".join([*dict.fromkeys(problems), "nothing was written"]))
         files = {CONFIG_NAME: text, "users.json": '{"users": []}\n', _ALERT_URLS: alert_urls.TEMPLATE}
@@ -100,6 +105,19 @@ class Installation:
 
     def _given(self, *keys: str) -> dict[str, str]:
         return {key: value.strip() for key in keys if (value := getattr(self, key)) is not None}
+
+
+def _explain_offsite(setting: str) -> str:
+    """Return why a new cluster must not have this setting, or an empty string."""
+    is_variable = setting.startswith("env:")
+    address = os.environ.get(setting.removeprefix("env:")) if is_variable else setting
+    if address is None or setting == offsite_address.NONE:
+        return ""
+    if not offsite_address.is_understood(address):
+        return f"this address is not understood: write {offsite_address.FORMS}, or `{offsite_address.NONE}`"
+    if not is_variable and offsite_address.may_contain_password(address):
+        return "this address may contain a password: write env:NAME, and put the address into that variable"
+    return ""
 
 
 def _option_for(key: str) -> str:

@@ -430,6 +430,11 @@ class ClusterFolder:
         return self.state / "rehearsal"
 
     @property
+    def rehearsal_lock(self) -> Path:
+        """The lock that a rehearsal of the scheduled backups holds."""
+        return self.rehearsal / "rehearsal.lock"
+
+    @property
     def shipments(self) -> Path:
         """The file in which `cluster ship` records what the off-site repository contains."""
         return self.state / "shipments.json"

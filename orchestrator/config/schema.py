@@ -726,7 +726,8 @@ class BackupsConfig(Section):
     offsite: Annotated[str | None, BeforeValidator(parse_repository)] = None
     """The restic repository to which the backups and, every minute, the commit log are shipped, such as
     `sftp:vault.example.com:payments`. If the address contains a secret, write `env:NAME`, and set that variable
-    in `certs/offsite/environment` or in the supervisor's environment. By default, nothing is shipped.
+    in `certs/offsite/environment` or in the supervisor's environment. Without a repository, nothing is shipped,
+    and `cluster status` warns. Write `none` if you keep a copy at another site by other means.
     """
 
 

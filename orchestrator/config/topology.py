@@ -17,6 +17,7 @@ from nodes.common.location import Location, LogLocation, PostgresLocation
 from nodes.common.outgoing_proxy import Proxy
 from nodes.core.process_names import API, CONSOLE, CUSTOMER_CONSOLE, GATEWAY, POSTGRES
 from nodes.core.providers import STAFF
+from orchestrator.config import offsite_address
 from orchestrator.config.field_types import (
     LOOPBACK_HOST,
     SUPERVISED,
@@ -251,9 +252,25 @@ class ClusterConfig(ClusterSettings):
 
     @property
     def offsite(self) -> str:
-        """The value of ``backups.offsite``, or an empty string. A sandbox never uses a real repository."""
+        """The value of ``backups.offsite`` if it names a repository, or else an empty string.
+
+        A sandbox never uses a real repository.
+        """
         setting = self.backups.offsite if self.backups else None
-        return setting if setting and not (self.folder.root / SANDBOX_MARKER).exists() else ""
+        if not setting or (self.folder.root / SANDBOX_MARKER).exists():
+            return ""
+        return setting if setting.startswith("env:") or offsite_address.is_understood(setting) else ""
+
+    @property
+    def declines_offsite(self) -> bool:
+        """Whether the operator has chosen to do without an off-site repository, or the cluster is a sandbox."""
+        is_sandbox = (self.folder.root / SANDBOX_MARKER).exists()
+        return is_sandbox or (self.backups is not None and self.backups.offsite == offsite_address.NONE)
+
+    @property
+    def has_unknown_offsite(self) -> bool:
+        """Whether ``backups.offsite`` is not understood. This is no error, because release 3.1.0 accepted it."""
+        return bool(self.backups and self.backups.offsite) and not (self.offsite or self.declines_offsite)
 
     def commit_log(self, member: str, folder: ClusterFolder | None = None) -> Path:
         """Return the directory of the commit log of one gateway process.

@@ -31,7 +31,7 @@ def reject_offsite(config: ClusterConfig) -> None:
     """Refuse an off-site repository in containers, where no job could read both the backups and the commit log."""
     if config.offsite:
         raise CommandError(
-            f"containers cannot ship to `backups.offsite`: remove that setting from {config.folder.config}, and"
+            f"containers cannot ship to `backups.offsite`: set it to `none` in {config.folder.config}, and"
             " copy the volumes of the backups and the commit log with your platform's tools"
         )
 

@@ -59,7 +59,9 @@ def save_keys(config: ClusterConfig, target: Path) -> list[Path]:
         for path in (*folder.certs.rglob("*"), *list_credential_files(config))
         if path.is_file() and (name := folder.relative(path)) and is_saved(name)
     }
-    if not config.offsite:  # A recovery must not download from a repository that is no longer kept up to date.
+    # A recovery must not download from a repository that the operator has given up. One whose address is not
+    # understood may still be the only copy.
+    if not (config.offsite or config.has_unknown_offsite):
         files.pop(RELATIVE.offsite_keys / REPOSITORY, None)
     files[RELATIVE.saved_keys_digest] = _digest(config)
     _require_safe_target(config, target, files)
@@ -105,7 +107,12 @@ def unsaved_keys_warning(folder: ClusterFolder) -> str | None:
 
     Returns None in an operator's directory, which cannot know. Raises `ConfigError` if cluster.yaml is invalid.
     """
-    config, saved = load_config(folder.config), folder.saved_keys_digest
+    return explain_unsaved_keys(load_config(folder.config))
+
+
+def explain_unsaved_keys(config: ClusterConfig) -> str | None:
+    """Like `unsaved_keys_warning`, for a configuration that has been loaded."""
+    saved = config.folder.saved_keys_digest
     if config.is_operator_copy or (saved.exists() and saved.read_bytes() == _digest(config)):
         return None
     problem = "have changed since they were saved" if saved.exists() else "have never been saved"

@@ -13,6 +13,7 @@ import json
 import os
 import re
 import secrets
+import shutil
 from contextlib import suppress
 from pathlib import Path
 
@@ -32,14 +33,9 @@ def ensure_offsite_keys(config: ClusterConfig) -> None:
     Raises `CommandError` if the address is in a variable that has never been set.
     """
     directory, setting = config.folder.offsite_keys, config.offsite
-    address, recorded = setting, _read_repository(directory)
-    if setting.startswith("env:"):
-        name = setting.removeprefix("env:")
-        # Neither an operator's shell nor a recovered machine has the supervisor's environment.
-        address = read_environment(directory).get(name) or os.environ.get(name) or recorded.get(setting, "")
-        if not address:
-            raise CommandError(f"`backups.offsite` needs the variable {name}: set it in {directory / ENVIRONMENT}")
+    address, recorded = resolve_address(config), _read_repository(directory)
     if not re.match(r"\w+:", address):
+        # Release 3.1.0 shipped to such a path, so the key file must still lead a recovery there.
         address = str(config.folder.root / address)
     if recorded != {setting: address}:
         atomic_write(directory / REPOSITORY, json.dumps({setting: address}).encode())
@@ -48,6 +44,27 @@ def ensure_offsite_keys(config: ClusterConfig) -> None:
         with suppress(FileExistsError):  # A concurrent command may already have used its own password.
             os.link(staged, directory / PASSWORD)
         staged.unlink()
+
+
+def resolve_address(config: ClusterConfig) -> str:
+    """Return the address for which the setting stands, which may contain a secret or be invalid.
+
+    Raises `CommandError` if the address is in a variable that has never been set.
+    """
+    directory, setting = config.folder.offsite_keys, config.offsite
+    if not setting.startswith("env:"):
+        return setting
+    name = setting.removeprefix("env:")
+    # Neither an operator's shell nor a recovered machine has the supervisor's environment.
+    address = read_environment(directory).get(name) or os.environ.get(name)
+    if not (address := address or _read_repository(directory).get(setting, "")):
+        raise CommandError(f"`backups.offsite` needs the variable {name}: set it in {directory / ENVIRONMENT}")
+    return address
+
+
+def has_restic() -> bool:
+    """Return whether restic is installed."""
+    return shutil.which("restic") is not None
 
 
 def read_address(directory: Path) -> str:

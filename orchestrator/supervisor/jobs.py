@@ -92,17 +92,24 @@ class JobRunner:
         """Return whether the job must run. It stays due until a run has completed."""
         return self._job.is_due(self.record.done_s, time.time())
 
-    async def run(self, is_cluster_ready: Callable[[], bool], runners: Mapping[str, "JobRunner"] = {}) -> None:
+    async def run(
+        self,
+        is_cluster_ready: Callable[[], bool],
+        runners: Mapping[str, "JobRunner"] = {},
+        may_run: Callable[[str], bool] = lambda _: True,
+    ) -> None:
         """Run the job whenever it is due, until the task is cancelled. ``runners`` maps the names of all jobs.
 
-        A daily job first waits for the cluster to start, but not for long, because a node may stay down.
+        A daily job first waits for the cluster to start, but not for long, because a node may stay down. A job
+        that is due also waits until ``may_run`` returns True for its name.
         """
         deadline_s = time.monotonic() + _START_DELAY_MAX_S
         while self._job.at and not is_cluster_ready() and time.monotonic() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(until_tick_s(_CLOCK_CHECK_INTERVAL_S))
         delay_s, first = _RETRY_DELAY_S, runners.get(self._job.after)
         while True:
-            if self.is_due() and not (first and first.is_due()) and not await self._run_once():
+            is_waiting = (first and first.is_due()) or not may_run(self._job.name)
+            if self.is_due() and not is_waiting and not await self._run_once():
                 await asyncio.sleep(delay_s * self._job.days)
                 delay_s = min(2 * delay_s, _RETRY_DELAY_MAX_S, self._job.interval_s or _RETRY_DELAY_MAX_S)
             else:

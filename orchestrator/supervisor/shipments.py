@@ -1,8 +1,8 @@
 """The record that `cluster ship` keeps, from which the status shows the last shipment's age and warns about it."""
 
 import json
-import shutil
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 
@@ -30,13 +30,29 @@ class ShipmentRecord:
     done_s: float = 0.0
     """When the last run without any failure ended."""
     has_backup: bool = False
+    backups_shipped_s: float = 0.0
+    """The last moment at which the repository was known to contain all local backups."""
     backups_version: str = ""
     backup_names: list[str] = field(default_factory=list)
     """The contents of the last snapshot of the backups that restic has completed."""
     log_version: str = ""
     log_snapshot_s: float = 0.0
+    log_gap: str = ""
+    """Why the shipped log does not continue the newest shipped backup, if it does not."""
+    continuity_version: str = ""
+    """Identifies the files for which ``log_gap`` was determined."""
     pruned_s: float = 0.0
+    """When the last daily check and pruning began."""
     prune_error: str = ""
+    """Why they did not complete, if they did not."""
+    check_error: str = ""
+    """What restic has found in the last check that it could complete."""
+    last_share: int = 0
+    """The share of the data that has passed the check last."""
+    read_s: float = 0.0
+    """A further share is due for each day after this time."""
+    key_files: dict[str, str] = field(default_factory=dict)
+    """A hash of each of the repository's key files, by its name."""
     unsaved_keys_s: float = 0.0
     """When the last run found that the saved keys are out of date, if it did."""
     recovered_s: float = 0.0
@@ -44,13 +60,15 @@ class ShipmentRecord:
 
     def list_safe_backups(self, setting: str) -> set[str]:
         """Return the backups that were shipped to ``setting``, unless a recovery might be unable to read them."""
-        is_doubtful = setting != self.setting or self.prune_error or self.unsaved_keys_s or self.recovered_s
-        return set() if is_doubtful else set(self.backup_names)
+        problems = self.prune_error, self.check_error, self.log_gap, self.unsaved_keys_s, self.recovered_s
+        return set() if setting != self.setting or any(problems) else set(self.backup_names)
 
-
-def has_restic() -> bool:
-    """Return whether restic is installed."""
-    return shutil.which("restic") is not None
+    def describe_failed_check(self) -> str:
+        """Return ``problem: remedy`` if the repository has failed its check, or else an empty string."""
+        return self.check_error and (
+            f"the off-site repository has failed its check ({self.check_error}): follow"
+            " docs/how-to/backup.md#replace-a-damaged-repository"
+        )
 
 
 def read_shipments(folder: ClusterFolder) -> ShipmentRecord:
@@ -71,43 +89,57 @@ def note_recovery(folder: ClusterFolder) -> None:
 
 
 def check_shipments(
-    record: ShipmentRecord, job: JobRecord, *, keys_saved_s: float, uptime_s: float, now_s: float
-) -> NodeWarning | None:
-    """Return the most urgent warning, as ``problem: remedy``. ``uptime_s`` is how long the job has been active."""
-    if job.error and not job.ended_s < record.done_s <= now_s:  # A later shipment by hand ends the warning.
-        return NodeWarning(WarningCode.SHIPMENT_FAILED, f"the off-site shipment failed: {job.error}")
-    if uptime_s > _OVERDUE_AFTER_S:
-        if record.shipped_s and (age_s := abs(now_s - record.shipped_s)) > _OVERDUE_AFTER_S:
-            text = f"the last off-site shipment is {format_age(age_s)} old: check the storage and the network"
-            return NodeWarning(WarningCode.SHIPMENT_OVERDUE, text)
-        if not (record.shipped_s and record.has_backup):
-            text = "the off-site copy cannot bring the cluster back yet: run `cluster backup` and `cluster ship`"
-            return NodeWarning(WarningCode.SHIPMENT_MISSING, text)
-    if keys_saved_s < record.unsaved_keys_s:
+    record: ShipmentRecord, job: JobRecord, *, uptime_s: float, now_s: float
+) -> Iterator[NodeWarning]:
+    """Yield the warnings, as ``problem: remedy``. ``uptime_s`` is how long the job has been active."""
+    if problem := record.describe_failed_check():  # The job then fails too.
+        yield NodeWarning(WarningCode.REPOSITORY_CHECK_FAILED, problem)
+    elif job.error and not job.ended_s < record.done_s <= now_s:  # A later shipment by hand ends the warning.
+        yield NodeWarning(WarningCode.SHIPMENT_FAILED, f"the off-site shipment failed: {job.error}")
+        return
+    age_s = max(abs(now_s - time_s) for time_s in (record.shipped_s, record.backups_shipped_s or record.shipped_s))
+    if not (record.shipped_s and record.has_backup):
+        text = "the off-site copy cannot bring the cluster back yet: run `cluster backup` and `cluster ship`"
+        yield NodeWarning(WarningCode.SHIPMENT_MISSING, text)
+    elif min(uptime_s, age_s) > _OVERDUE_AFTER_S:
         text = (
-            "a recovery from the off-site copy needs keys that have not been saved: run `cluster keys save FILE`,"
-            " and keep that file on another machine"
+            f"the last complete off-site shipment is {format_age(age_s)} old: check the storage, the network and"
+            " the backups' disk"
         )
-        return NodeWarning(WarningCode.SAVED_KEYS_OUTDATED, text)
-    return None
+        yield NodeWarning(WarningCode.SHIPMENT_OVERDUE, text)
+    elif record.log_gap:
+        text = (
+            f"the shipped commit log does not continue the newest backup ({record.log_gap}): run `cluster backup`"
+            " and `cluster ship`"
+        )
+        yield NodeWarning(WarningCode.SHIPMENT_MISSING, text)
 
 
 class ShipmentMonitor:
-    """Compares the record of the shipments with the runs of their job."""
+    """Compares the record of the shipments to the repository ``setting`` with the runs of their job."""
 
-    def __init__(self, folder: ClusterFolder, runner: JobRunner) -> None:
+    def __init__(self, folder: ClusterFolder, setting: str, runner: JobRunner) -> None:
         self._folder = folder
+        self._setting = setting
         self._runner = runner
         self._started_s = time.monotonic()
 
+    def has_shipped(self, since_s: float) -> bool:
+        """Return whether all is well with the repository, and it has the backups of the Unix time ``since_s``."""
+        record = self._read()
+        return record.backups_shipped_s > since_s and not self._check(record)
+
     def complete(self, gateway: NodeStatus) -> NodeStatus:
-        """Add the age of the last shipment, and at most one warning, to the status of the gateway."""
-        record, keys_saved_s, now_s = read_shipments(self._folder), 0.0, time.time()
-        with suppress(OSError):
-            keys_saved_s = self._folder.saved_keys_digest.stat().st_mtime
+        """Add the age of the last shipment, and the warnings, to the status of the gateway."""
+        record = self._read()
+        age_s = max(0.0, time.time() - record.shipped_s) if record.shipped_s else None
+        return replace(gateway, shipment_age_s=age_s, warnings=[*gateway.warnings, *self._check(record)])
+
+    def _read(self) -> ShipmentRecord:
+        record = read_shipments(self._folder)
+        # A recovered cluster has shipped nothing of its new history yet.
+        return record if record.setting == self._setting and not record.recovered_s else ShipmentRecord()
+
+    def _check(self, record: ShipmentRecord) -> list[NodeWarning]:
         uptime_s = time.monotonic() - self._started_s
-        warning = check_shipments(
-            record, self._runner.record, keys_saved_s=keys_saved_s, uptime_s=uptime_s, now_s=now_s
-        )
-        age_s = max(0.0, now_s - record.shipped_s) if record.shipped_s else None
-        return replace(gateway, shipment_age_s=age_s, warnings=[*gateway.warnings, *filter(None, [warning])])
+        return list(check_shipments(record, self._runner.record, uptime_s=uptime_s, now_s=time.time()))

@@ -14,10 +14,13 @@ from interbank import Client, NotFound, Unauthenticated
 from nodes.common.errors import CommandError
 from nodes.common.lock import LockHeld, file_lock
 from nodes.common.waiting import poll
-from orchestrator.backup import restic, ship
+from orchestrator.backup import restic, ship, thinning
 from orchestrator.config.cluster_yaml import load_config
+from orchestrator.supervisor.checks import read_result
 from orchestrator.supervisor.shipments import read_shipments, write_shipments
 from tests.support.load import Load
+from tests.support.repositories import find_pack, flip
+from tests.support.repositories import other_disk as other_disk
 from tests.support.running_cluster import RunningCluster, call, with_setting
 from tests.support.timing import wait_until
 from tests.support.tools import require_programs
@@ -26,12 +29,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 
 class Site(RunningCluster):
-    """A cluster whose backups, commit log, repository and key file are all in other directories of ``root``."""
+    """A cluster whose backups, commit log and key file are all in other directories of ``root``."""
 
-    def __init__(self, root):
+    def __init__(self, root, other_disk):
         require_programs("restic")
         super().__init__(root / "cluster", has_sbi=False)
-        self.root, self.repository, self.keys = root, root / "repository", str(root / "keys")
+        self.root, self.repository, self.keys = root, other_disk / "repository", str(root / "keys")
         path = self.folder / "cluster.yaml"
         text = with_setting(path.read_text(), "gateway", f"commit_log: {root}/disk/log")
         path.write_text(f"{text}\nbackups: {{directory: {root}/disk/backups, offsite: {self.repository}}}\n")
@@ -46,6 +49,9 @@ class Site(RunningCluster):
         shutil.rmtree(self.root / "disk")
         shutil.rmtree(self.folder)
         self.folder.mkdir()
+
+    def codes(self):
+        return {code for _, code in self.warnings()}
 
     def pay(self):
         with self.client("alice") as alice:
@@ -68,8 +74,8 @@ class Site(RunningCluster):
 
 
 @pytest.fixture
-def site(tmp_path):
-    with Site(tmp_path) as site:
+def site(tmp_path, other_disk):
+    with Site(tmp_path, other_disk) as site:
         site.start()
         yield site
 
@@ -81,6 +87,52 @@ def stopped(site):
     shutil.rmtree(site.repository, ignore_errors=True)  # A slow start lasts until the first shipment.
     site.config.folder.shipments.unlink(missing_ok=True)
     return site
+
+
+def damage_and_repair(site):
+    """Show that the supervisor rehearses from the repository and checks it, and that its warnings end."""
+    folder = site.config.folder
+    site.run("keys", "save", site.keys)
+    site.run("ship")
+    while not (rehearsal := read_result(folder.rehearsal_result)).ended_s:
+        assert "shipment_failed" not in site.codes()
+        poll(lambda: read_result(folder.rehearsal_result).ended_s)
+    assert not rehearsal.warning
+
+    # Only reading the data reveals a flipped bit.
+    [backup] = site.config.backup_directory.glob("*Z")
+    flip(damaged := find_pack(site.open_repository(), (backup / "users.json").read_bytes()))
+    with file_lock(folder.shipment_lock, timeout_s=60):
+        write_shipments(folder, replace(read_shipments(folder), pruned_s=1.0))
+    assert backup.name in site.run("recover", "--rehearse", expect=1).stderr
+    (folder.offsite_keys / "environment").write_text("TOKEN=new\n")
+    while (record := read_shipments(folder)).pruned_s == 1:  # The supervisor ships a minute after its start.
+        assert "shipment_failed" not in site.codes()
+        poll(lambda: read_shipments(folder) != record)
+    expected = {"repository_check_failed", "rehearsal_failed", "saved_keys_outdated"}
+    wait_until(lambda: site.codes() == expected, "the daily check has failed")
+
+    flip(damaged)
+    site.run("ship", "--check")
+    site.run("keys", "save", site.keys)
+    site.run("recover", "--rehearse")
+    wait_until(lambda: not site.warnings(), "the warnings end")
+
+
+def misconfigure(site):
+    """Show that a cluster without an off-site copy starts and pays, but warns."""
+    folder = site.config.folder
+    site.run("down")
+    folder.config.write_text(folder.config.read_text().replace(str(site.repository), "s3.example.org/campus"))
+    site.run("up")
+    wait_until(lambda: "offsite_missing" in site.codes(), "the address causes a warning")
+    site.pay()
+    site.run("ship", expect=1)
+    assert not (site.folder / "s3.example.org").exists()
+    folder.config.write_text(
+        folder.config.read_text().partition("\nbackups:")[0].replace("allow_demo_passwords: true", "alerts: {}")
+    )
+    wait_until(lambda: "backups_unscheduled" in site.codes(), "the missing section causes a warning")
 
 
 @pytest.mark.ci
@@ -95,12 +147,7 @@ def test_the_saved_keys_bring_back_every_payment_up_to_the_last_shipment(site, t
         with Client(f"localhost:{site.gateway_port}", tmp_path / "certs", "shell", api_key=key.secret) as client:
             client.balances()
 
-    while not read_shipments(site.config.folder).done_s:  # The first run is a minute away, beyond any deadline.
-        assert ("gateway", "shipment_failed") not in site.warnings()
-        poll(lambda: read_shipments(site.config.folder).done_s)
-    assert site.warnings() == {("gateway", "saved_keys_outdated")}
-    site.run("keys", "save", site.keys)
-    wait_until(lambda: not site.warnings(), "the warning ends")
+    damage_and_repair(site)
     status = site.report("status")
     assert status["nodes"][0]["shipment_age_s"] is not None
     assert "shipment" in status["summary"]
@@ -117,8 +164,10 @@ def test_the_saved_keys_bring_back_every_payment_up_to_the_last_shipment(site, t
     site.lose_machine()
 
     recover = "recover", "--keys", site.keys, "--accept-loss"
+    (tmp_path / "disk").touch()  # A rehearsal must not even read the original's paths.
     assert site.report(*recover, "--rehearse")["decisions"] >= len(shipped)
-    assert not [*site.folder.iterdir(), *tmp_path.glob("disk")]
+    assert not [*site.folder.iterdir()]
+    (tmp_path / "disk").unlink()
     site.run(*recover)
     assert not [*site.folder.glob("backups/**/*.key")]
     site.start()
@@ -127,6 +176,7 @@ def test_the_saved_keys_bring_back_every_payment_up_to_the_last_shipment(site, t
         use_key()
     site.run("audit")
     assert site.report("ship")["are_keys_saved"]
+    misconfigure(site)
 
 
 def test_a_history_that_went_back_in_time_wins_and_displaces_no_snapshot_of_the_old_one(site):
@@ -143,7 +193,7 @@ def test_a_history_that_went_back_in_time_wins_and_displaces_no_snapshot_of_the_
     site.run("down")
     write_shipments(site.config.folder, replace(read_shipments(site.config.folder), pruned_s=1.0))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ship, "_POLICY", dict.fromkeys(ship._POLICY, ("--keep-daily=1",)))
+        patch.setattr(thinning, "_RECENT", dict.fromkeys(thinning._RECENT, thinning._Recent(-1, 0)))
         site.ship()
     assert before < set(site.open_repository().list_snapshots())
 
@@ -225,16 +275,6 @@ def test_the_lock_of_a_killed_restic_does_not_prevent_pruning(stopped):
     write_shipments(stopped.config.folder, replace(read_shipments(stopped.config.folder), pruned_s=1.0))
     assert stopped.ship().pruned_s > 1
     assert not [*locks.iterdir()]
-
-
-def test_a_repository_that_has_lost_a_file_fails_its_daily_check(stopped):
-    stopped.ship()
-    max((stopped.repository / "data").glob("*/*"), key=lambda pack: pack.stat().st_size).unlink()
-    write_shipments(stopped.config.folder, replace(read_shipments(stopped.config.folder), pruned_s=1.0))
-    with pytest.raises(CommandError):
-        stopped.ship()
-    stopped.repository.rename(stopped.repository.with_name("damaged"))
-    stopped.run("ship", "--init")
 
 
 def test_a_server_that_hangs_is_given_up_together_with_its_ssh(tmp_path, monkeypatch):

@@ -46,10 +46,14 @@ def test_the_growth_comes_only_from_an_earlier_day_of_the_same_history(days, tim
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("settings", "kept"), [("{}", 5), ("{offsite: /a}", 2), ("{offsite: /a, keep: 9}", 9)])
+@pytest.mark.parametrize(
+    ("settings", "kept"), [("{}", 5), ("{offsite: b2:a}", 2), ("{offsite: b2:a, keep: 9}", 9)]
+)
 def test_every_copy_needs_room_and_grows_even_before_it_is_taken(folder, monkeypatch, settings, kept):
     size, free = grow(folder, settings), 10**9
-    write_shipments(folder, ShipmentRecord(setting="/a", backup_names=[NAME]))
+    write_shipments(folder, ShipmentRecord(setting="b2:a", backup_names=[NAME]))
+    monkeypatch.setattr("orchestrator.admin.recovery_risks.has_restic", lambda: True)
+    rehearsal = 2.37 if "offsite" in settings else 1.25
     monkeypatch.setattr(disk_forecast, "_measure_disk", lambda path: (hash(path), free))
     days = {disk.uses[0]: disk.days_left for disk in forecast_disks(load_config(folder.config))}
     assert days == {
@@ -57,7 +61,7 @@ def test_every_copy_needs_room_and_grows_even_before_it_is_taken(folder, monkeyp
         "logs": free / 12,
         "commit log": free / 12,
         "backups": (free - kept * size) / (100 * (kept + 1)),
-        "rehearsals": (free - int(1.25 * size)) / 125,
+        "rehearsals": (free - int(rehearsal * size)) / (100 * rehearsal),
         "audits": (free - 2 * size) / 200,
     }
 

@@ -48,7 +48,7 @@ def folder(tmp_path, monkeypatch):
         f"gateway: {{address: localhost:{reserve_port()}}}\nbanks: {{HDFC: {address}}}\n{BACKUPS}alerts: {{}}\n"
     )
     (tmp_path / "alerts.secret").write_text("send_to: json://localhost\n")
-    monkeypatch.setattr(checks, "has_restic", lambda: True)
+    monkeypatch.setattr("orchestrator.admin.recovery_risks.has_restic", lambda: True)
     write_user(tmp_path, HASH)
     folder = ClusterFolder(tmp_path)
     folder.state.mkdir(mode=0o700)
@@ -305,11 +305,12 @@ def test_a_provider_that_cannot_be_used_or_has_a_weakened_check_is_reported(fold
     assert "hunter2" not in str(lines)
 
 
-def test_a_commit_log_and_backups_on_the_disk_of_the_databases_are_reported(folder, monkeypatch):
+def test_a_commit_log_backups_and_a_repository_on_the_disk_of_the_databases_are_reported(folder, monkeypatch):
     monkeypatch.setattr("orchestrator.admin.disks._find_device", lambda _: 1)
     assert [(result.check, result.status) for result in problems(folder)] == [
         ("commit log", "warn"),
         ("backups", "warn"),
+        ("off site", "warn"),
     ]
 
 

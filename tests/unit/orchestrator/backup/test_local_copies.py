@@ -3,88 +3,24 @@
 import json
 import shutil
 from dataclasses import replace
-from datetime import UTC, datetime
-from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
 
 from nodes.common.errors import CommandError
-from nodes.recovery.options import RecoveryOptions
-from nodes.storage.commit_log_process import DirectCaller
 from orchestrator.backup import ship
-from orchestrator.backup.recover_cluster import recover_cluster
-from orchestrator.backup.restic import Restic
 from orchestrator.backup.retention import prune
-from orchestrator.backup.take import NAME_FORMAT
 from orchestrator.cli.backup import backup
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.pki.offsite_keys import PASSWORD, ensure_offsite_keys
 from orchestrator.supervisor.shipments import read_shipments, write_shipments
-from tests.support.backups import CONFIG, back_up, saved_keys
+from tests.support.backups import CONFIG, back_up
 from tests.support.backups import folder as folder
-from tests.support.commit_logs import Logged
-from tests.support.recovery import log_location
-from tests.support.restic_keys import cheapen_key
-from tests.support.tools import require_programs
+from tests.support.repositories import configure, live, recover, send
+from tests.support.repositories import quick_repositories as quick_repositories
+from tests.support.repositories import segmented as segmented
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
-DAY_S = 86_400
-
-
-@pytest.fixture
-def segmented(folder, monkeypatch):
-    """Give the cluster a log in which every commit has its own segment."""
-    monkeypatch.setattr("nodes.storage.commit_log.SEGMENT_BYTES", 1)
-    monkeypatch.setattr("nodes.telemetry.archives.Archiver._run", lambda _: None)
-    monkeypatch.setattr("orchestrator.backup.retention.ProcessCaller", lambda *args, **_: DirectCaller(*args))
-    cluster = Logged(folder.state)
-    cluster.location = log_location(folder.root)
-    return cluster
-
-
-@pytest.fixture(autouse=True)
-def _cheapen_new_repositories(folder, monkeypatch):
-    def run(restic, command, *arguments, real=Restic.run, **options):
-        output = real(restic, command, *arguments, **options)
-        if command == "init":
-            cheapen_key(Path(restic.address), (folder.offsite_keys / PASSWORD).read_bytes().strip())
-        return output
-
-    monkeypatch.setattr(Restic, "run", run)
-
-
-def configure(folder, repository="../vault"):
-    require_programs("restic")
-    folder.config.write_text(f"{CONFIG}backups: {{offsite: {folder.root / repository}}}\n")
-    ensure_offsite_keys(load_config(folder.config))
-    return saved_keys(folder)
-
-
-def live(folder, cluster, *days, keep=None):
-    """Make one payment and one backup on each of these days of January 1970, and return the days that are kept."""
-    for day in days:
-        with cluster.running() as nodes:
-            nodes.now_us = (day - 1) * DAY_S * 10**6 + 60 * 10**6
-            nodes.pay(1)
-        back_up(folder, name := datetime(1970, 1, day, 3, tzinfo=UTC).strftime(NAME_FORMAT))
-        assert not prune(load_config(folder.config), folder.backups / name, keep).problems
-    return sorted(int(path.name[8:10]) for path in folder.backups.iterdir())
-
-
-def send(folder, day, *, thins=False):
-    config = load_config(folder.config)
-    write_shipments(folder, replace(read_shipments(folder), pruned_s=float(thins)))
-    with patch.object(ship, "time") as clock:
-        clock.time.return_value = (day - 0.5) * DAY_S
-        ship.ship(config, folder.backups, config.commit_log_root, init=False, take_over=False)
-
-
-def recover(folder, day=None, **options):
-    to_us = day and int((day - 0.5) * DAY_S * 10**6)
-    return recover_cluster(folder, RecoveryOptions(actor="eve", reason="test", to_us=to_us, **options))
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixtures("quick_repositories")]
 
 
 def test_a_plain_backup_keeps_five_without_a_repository(folder, segmented):
@@ -137,6 +73,32 @@ def test_nothing_goes_early_after_a_step_back_and_a_discarded_backup_is_passed_o
     for path in sorted(folder.backups.iterdir())[:3]:
         shutil.rmtree(path)
     assert recover(folder, 2).decisions == expected
+
+
+@pytest.mark.ci
+def test_a_repository_on_the_disk_of_the_databases_displaces_no_local_backup(folder, segmented):
+    configure(folder, "disk/repository")
+    live(folder, segmented, 1, 2, 3)
+    send(folder, 3)
+    assert live(folder, segmented, 4) == [1, 2, 3, 4]
+
+
+@pytest.mark.ci
+def test_the_scheduled_backups_displace_downloaded_ones_and_the_log_that_those_needed(folder, segmented, tmp_path):
+    live(folder, segmented, 1, 2)
+    folder.config.write_text(f"{CONFIG}backups: {{directory: {tmp_path}/second, keep: 2}}\n")
+    for _ in range(2):
+        with segmented.running() as nodes:
+            nodes.pay(1)
+        done = json.loads(CliRunner().invoke(backup, [f"--file={folder.config}", "-ojson"]).stdout)
+        assert len(done["deleted_backups"]) == 1
+    assert done["deleted_segments"]
+    assert not [*folder.backups.iterdir()]
+
+    with segmented.running() as nodes:
+        nodes.pay(1)
+    back_up(folder, name := "../elsewhere/1970-01-09T03-00-00Z")
+    assert not prune(load_config(folder.config), folder.backups / name, 1).segments
 
 
 def test_no_backup_counts_as_shipped_to_a_doubtful_changed_or_lost_repository(folder, segmented, tmp_path):

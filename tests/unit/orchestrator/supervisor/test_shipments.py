@@ -31,18 +31,25 @@ def configure(root, offsite):
         (GOOD, JobRecord(ended_s=9990, error="killed"), 5000, "shipment_failed"),
         (GOOD, JobRecord(ended_s=9900, error="repaired by hand"), 5000, None),
         (ShipmentRecord(), JobRecord(ended_s=9990, error="no restic"), 5000, "shipment_failed"),
-        (ShipmentRecord(), JobRecord(), 30, None),
+        (ShipmentRecord(), JobRecord(), 30, "shipment_missing"),
         (ShipmentRecord(), JobRecord(), 5000, "shipment_missing"),
         (replace(GOOD, has_backup=False), JobRecord(), 5000, "shipment_missing"),
         (replace(GOOD, shipped_s=9000), JobRecord(), 5000, "shipment_overdue"),
         (replace(GOOD, shipped_s=9000), JobRecord(), 30, None),
-        (replace(GOOD, unsaved_keys_s=9955), JobRecord(), 30, "saved_keys_outdated"),
-        (replace(GOOD, unsaved_keys_s=50), JobRecord(), 30, None),
+        (replace(GOOD, backups_shipped_s=9000), JobRecord(), 5000, "shipment_overdue"),
+        (replace(GOOD, log_gap="a segment is missing"), JobRecord(), 30, "shipment_missing"),
+        (replace(GOOD, check_error="a bad pack"), JobRecord(), 0, "repository_check_failed"),
+        (
+            replace(GOOD, check_error="a bad pack"),
+            JobRecord(0, 9990, "a bad pack"),
+            5000,
+            "repository_check_failed",
+        ),
     ],
 )
-def test_the_status_has_at_most_one_warning_about_shipments(record, job, uptime_s, code):
-    warning = check_shipments(record, job, keys_saved_s=100, uptime_s=uptime_s, now_s=10_000)
-    assert (warning and warning.code) == code
+def test_each_problem_with_the_shipments_causes_one_warning(record, job, uptime_s, code):
+    warnings = check_shipments(record, job, uptime_s=uptime_s, now_s=10_000)
+    assert [warning.code for warning in warnings] == ([code] if code else [])
 
 
 @pytest.mark.parametrize(
