@@ -44,6 +44,7 @@ def campus(tmp_path_factory):
     config, authority = folder / "cluster.yaml", Authority(root / "ca")
     settings = load_config(config)
     config.write_text(config.read_text().replace("alerts:\n", "alerts:\n  after: 1s\n"))
+    os.utime(folder / "users.json", (1, 1))  # A new file would count as being edited.
     files = authority.leaf(authority.identity(PeerKind.API))
     site = adapt_site((folder / "host/payments.conf").read_text(), files.certificate, files.key, reserve_port())
     with Receiver().running() as web, Disk(folder / "logs", 64 * 1024**2), running_nginx(root, site) as nginx:
