@@ -241,7 +241,7 @@ class _Shipment:
             self.update(pruned_s=now_s)
         interval_s = _RETRY_S if self.record.prune_error or self.record.check_error else _DAY_S
         # A rehearsal reads the repository without a lock, so that shipping continues.
-        is_rehearsing = is_held(self._folder.rehearsal_lock)
+        is_rehearsing = self._folder.rehearsal.is_dir() and is_held(self._folder.rehearsal_lock)
         if reads_all and is_rehearsing:
             raise CommandError("a rehearsal is reading the repository: repeat this command when it has ended")
         if reads_all or not (0 <= now_s - self.record.pruned_s < interval_s or is_rehearsing):
