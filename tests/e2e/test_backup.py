@@ -58,13 +58,14 @@ def test_the_supervisor_takes_a_backup_rehearses_with_it_and_notices_when_it_is_
 
     with RunningCluster(tmp_path / "cluster", has_sbi=False) as cluster:
         with (cluster.folder / "cluster.yaml").open("a") as file:
-            file.write(f"\nbackups: {{directory: {tmp_path}/nas}}\n")
+            file.write(f"\nbackups: {{directory: {tmp_path}/nas, offsite: none}}\n")
         cluster.run("up")
+        cluster.run("keys", "save", str(tmp_path / "keys"))
         wait_until(lambda: status()["nodes"][0]["backup_age_s"] is not None, "the first backup exists")
         wait_until((cluster.folder / "state/backup.job.json").exists, "its command has exited")
         assert "backup" in status()["summary"]
         wait_until((cluster.folder / "state/rehearsal.job.json").exists, "the first rehearsal has ended")
-        assert warnings() == []
+        wait_until(lambda: not warnings(), "the saved keys are noticed")
         shutil.rmtree(tmp_path / "nas")
         wait_until(lambda: "backup_missing" in warnings(), "the backup is missed")
         cluster.run("recover", "--rehearse", expect=1)

@@ -40,7 +40,7 @@ def campus(tmp_path_factory):
     root, port = tmp_path_factory.mktemp("green"), reserve_port()
     (folder := root / "campus").mkdir()
     urls = f"--public-url=https://127.0.0.1:{port}", f"--staff-public-url=https://localhost:{port}"
-    call(folder, *INIT, *IBAN, *urls).check_returncode()
+    call(folder, *INIT, *IBAN, *urls, "--offsite=none").check_returncode()
     config, authority = folder / "cluster.yaml", Authority(root / "ca")
     settings = load_config(config)
     config.write_text(config.read_text().replace("alerts:\n", "alerts:\n  after: 1s\n"))
@@ -178,7 +178,9 @@ def test_a_configuration_that_does_not_work_is_reported(campus, name, edit, code
     expect(campus, code)
 
 
-def test_the_repaired_cluster_is_green(campus):
+def test_the_repaired_cluster_is_green_once_its_keys_are_saved(campus, tmp_path):
+    expect(campus, "saved_keys_outdated", "")
+    call(campus.folder, "keys", "save", str(tmp_path / "keys")).check_returncode()
     wait_until(lambda: call(campus.folder, "status").returncode == 0, "the status is green")
 
 

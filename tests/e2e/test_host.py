@@ -269,10 +269,11 @@ def test_an_installed_unit_is_recognized_by_its_directory(tmp_path, monkeypatch)
 
 @pytest.mark.ci
 def test_the_units_commands_take_over_a_running_cluster_and_restart_a_killed_one(tmp_path):
-    call(tmp_path, *INIT).check_returncode()
+    call(tmp_path, *INIT, "--offsite=none").check_returncode()
     before, start = read_commands(tmp_path)
     try:
         call(tmp_path, "up").check_returncode()
+        call(tmp_path, "keys", "save", "keys").check_returncode()
         unit = (tmp_path / "host/payments.service").read_text()
         restart_code = int(re.search(r"^RestartForceExitStatus=(\d+)", unit, re.MULTILINE)[1])
         for stop, code in (signal.SIGKILL, -signal.SIGKILL), (signal.SIGTERM, restart_code), (None, 0):

@@ -602,12 +602,19 @@ def test_the_weekly_audit_warns_if_it_cannot_read_a_bank(campus):
 
 
 def test_the_monthly_rehearsal_warns_if_it_fails(campus):
+    def ship_next_backup():
+        """A rehearsal waits until the newest backup has been shipped, which takes up to a minute."""
+        campus.wait_for_job("backup", campus.now() - timedelta(days=1))
+        campus.set_clock(campus.now() + timedelta(minutes=1))
+
+    ship_next_backup()
     campus.wait_for_job("rehearsal", campus.now().replace(hour=4, minute=29) - timedelta(days=29))
     ended_s, warning = read_result(campus.files.rehearsal_result)
     assert (ended_s > 0, warning) == (True, None), "the last rehearsal has passed"
     shutil.rmtree(campus.files.rehearsal)
     campus.files.rehearsal.touch()  # The rehearsal cannot create its directory.
     campus.set_clock(campus.now() + timedelta(days=30))
+    ship_next_backup()
     wait_until(lambda: count(campus.alerts, "PROBLEM", "rehearsal_failed"), "the alert")
     campus.wait_for_warning("rehearsal_failed")
 
