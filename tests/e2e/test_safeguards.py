@@ -603,7 +603,7 @@ def test_the_weekly_audit_warns_if_it_cannot_read_a_bank(campus):
 
 def test_the_monthly_rehearsal_warns_if_it_fails(campus):
     def ship_next_backup():
-        """A rehearsal waits until the newest backup has been shipped, which takes up to a minute."""
+        """Skip the minute for which a rehearsal waits until the newest backup has been shipped."""
         campus.wait_for_job("backup", campus.now() - timedelta(days=1))
         campus.set_clock(campus.now() + timedelta(minutes=1))
 
