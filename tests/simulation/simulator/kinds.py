@@ -11,7 +11,7 @@ from nodes.core.models import BY_GATEWAY, BY_OPERATOR, THE_BANK, Consent, Kind, 
 from tests.simulation.simulator import rules
 from tests.simulation.simulator.events import ALWAYS, SOMETIMES, BaseEvents, WeightedEvent
 from tests.simulation.simulator.gateway import TIMEOUT_MS, Gateway
-from tests.simulation.simulator.network import BANKS, CUSTOMERS, GATEWAY, NEW_USER, NODES, USERS
+from tests.simulation.simulator.network import BANKS, CUSTOMERS, GATEWAY, NEW_USER, NODES, RECOVERING, USERS
 from tests.simulation.simulator.node_faults import send_prepare
 from tests.simulation.simulator.oracle import read_accounts
 from tests.simulation.simulator.world import OPENING_MINOR, World
@@ -136,6 +136,9 @@ class KindEvents:
         """Mostly for the new account, but also for one that exists, one at another bank, or in dollars."""
         choice, (old, new) = self._rng.choice, self._accounts
         account = choice((new, new, new, old, (NEW_USER, choice(BANKS))))
+        # A rebuild takes an OPEN as evidence that the account is pending, because the gateway orders no other.
+        if self._world.has_recoveries and account == old and old[1] == RECOVERING:
+            account = new
         transaction = self._by_operator(Kind.OPEN, account, choice((0, 100, OPENING_MINOR)))
         return replace(transaction, currency="USD") if self._rng.random() < 0.1 else transaction
 
