@@ -40,7 +40,8 @@ _DATABASE = r"\.db(\.(before-recovery-\d+|recovering|migrated|damaged|lock|.+\.d
 _STATE = (
     rf"{_PROCESS}({_DATABASE}|\.certs|\.url|\.from-backup|\.maintenance\.lock|-ledger)|postgres|failpoints"
     r"|(up|supervisor|backup)\.lock|control\.sock|(links|deployment|backup-place|.+\.job)\.json|passkey-hosts"
-    r"|shipment\.lock|shipments\.json|restic-cache|download\.part|(alerts|disk-history)\.json"
+    r"|shipment\.lock|shipments\.json|restic-cache|download\.part|(alerts|(disk|backup)-history)\.json"
+    r"|(audit|rehearsal)\.result\.json|rehearsal"
     rf"|control\.token|api|{_PROCESS}\.credentials"
     rf"|{_DROPPED}|shell_history|unfinished|shop\.sqlite(-\w+)?"
     r"|restoring|recovered|restored|replaced|before-restore-\d+|configuration\.part|cluster-backup-\w+\.part"

@@ -155,6 +155,7 @@ def test_a_wipe_returns_to_a_fresh_checkout_from_which_a_backup_runs_in_the_fore
     cluster.run("recover", "--backup", str(tmp_path / "backup"), "--keys", keys, "--accept-loss")
     assert (cluster.folder / "certs/ca/ca.crt").read_bytes() == ca
     assert (cluster.folder / "certs/README.md").read_bytes() == (ROOT / "certs/README.md").read_bytes()
+    (cluster.folder / "state/recovered").unlink()  # As the refusal to start a recovered cluster advises.
     with cluster.begin("up", "--foreground", "-o", "json", stdout=subprocess.PIPE) as foreground:
         try:
             next(event for event in map(json.loads, foreground.stdout) if event["event"] == "ready")
