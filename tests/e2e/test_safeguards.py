@@ -608,13 +608,14 @@ def test_the_monthly_rehearsal_warns_if_it_fails(campus):
         campus.set_clock(campus.now() + timedelta(minutes=1))
 
     ship_next_backup()
+    campus.run("ship", check=False)  # A rehearsal that is due waits until the last backup has been shipped.
     campus.wait_for_job("rehearsal", campus.now().replace(hour=4, minute=29) - timedelta(days=29))
     ended_s, warning = read_result(campus.files.rehearsal_result)
     assert (ended_s > 0, warning) == (True, None), "the last rehearsal has passed"
-    shutil.rmtree(campus.files.rehearsal)
-    campus.files.rehearsal.touch()  # The rehearsal cannot create its directory.
-    campus.set_clock(campus.now() + timedelta(days=30))
-    ship_next_backup()
+    (campus.files.rehearsal / "cluster-blocked").touch()  # The rehearsal cannot delete this as a directory.
+    campus.set_clock(moment := campus.now() + timedelta(days=30))
+    campus.wait_for_job("backup", moment)
+    campus.run("ship", check=False)
     wait_until(lambda: count(campus.alerts, "PROBLEM", "rehearsal_failed"), "the alert")
     campus.wait_for_warning("rehearsal_failed")
 
