@@ -1,6 +1,7 @@
 """Damage in a real restic repository causes a lasting warning, and costs a recovery only what is damaged."""
 
 import json
+from contextlib import suppress
 from hashlib import sha256
 
 import pytest
@@ -146,9 +147,9 @@ def test_the_daily_checks_find_any_damage_within_a_month_and_never_forget_it(shi
     flip(damaged := shipped.database(2))
     failures = []
     for day in 5, 2, 9, 20, 31:  # Days are skipped, and the clock goes back once.
-        try:
+        with suppress(CommandError):
             send(shipped.folder, day, thins=None)
-        except CommandError:
+        if read_shipments(shipped.folder).check_error:  # Pruning can fail too, because it rewrites small packs.
             failures.append(day)
     assert failures == [5, 2, 9, 20, 31][-len(failures) :]
     assert not read_shipments(shipped.folder).list_safe_backups(str(shipped.folder.root / "../vault"))
