@@ -602,12 +602,7 @@ def test_the_weekly_audit_warns_if_it_cannot_read_a_bank(campus):
 
 
 def test_the_monthly_rehearsal_warns_if_it_fails(campus):
-    def ship_next_backup():
-        """Skip the minute for which a rehearsal waits until the newest backup has been shipped."""
-        campus.wait_for_job("backup", campus.now() - timedelta(days=1))
-        campus.set_clock(campus.now() + timedelta(minutes=1))
-
-    ship_next_backup()
+    campus.wait_for_job("backup", campus.now() - timedelta(days=1))
     campus.run("ship", check=False)  # A rehearsal that is due waits until the last backup has been shipped.
     campus.wait_for_job("rehearsal", campus.now().replace(hour=4, minute=29) - timedelta(days=29))
     ended_s, warning = read_result(campus.files.rehearsal_result)
