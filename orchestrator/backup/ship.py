@@ -193,7 +193,14 @@ class _Shipment:
         if backups:
             self._newest_backup, source = backups[0], _describe_backups(backups)
             if source.version != self.record.backups_version or not self._has_own(BACKUP):
-                self._send(BACKUP, source, TRANSFER_TIMEOUT_S)
+                try:
+                    self._send(BACKUP, source, TRANSFER_TIMEOUT_S)
+                except SnapshotIncomplete:
+                    if all(backup.path.exists() for backup in backups):
+                        raise
+                    # The command that wrote the newest backup has meanwhile deleted an old one.
+                    self.send_backups(directory)
+                    return
                 self.update(backups_version=source.version, backup_names=source.names)
         # Earlier snapshots do not count, because their backups may need keys that have been replaced.
         self.update(has_backup=bool(backups), backups_shipped_s=began_s)

@@ -1,6 +1,7 @@
 """Damage in a real restic repository causes a lasting warning, and costs a recovery only what is damaged."""
 
 import json
+import shutil
 from contextlib import suppress
 from hashlib import sha256
 
@@ -9,7 +10,7 @@ import pytest
 from nodes.common.errors import CommandError
 from nodes.recovery.options import RecoveryOptions
 from orchestrator.backup.rehearsal import rehearse_and_record
-from orchestrator.backup.restic import BACKUP, LOG, Restic, find_newest
+from orchestrator.backup.restic import BACKUP, LOG, Restic, SnapshotIncomplete, find_newest
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.supervisor.shipments import read_shipments
@@ -166,6 +167,22 @@ def test_a_log_that_does_not_continue_the_backup_is_recorded_until_a_new_backup(
     assert send(shipped.folder, 3.2).log_gap
     live(shipped.folder, segmented, 4, 5)
     assert not send(shipped.folder, 5).log_gap
+
+
+def test_an_old_backup_that_is_deleted_during_its_upload_fails_no_shipment(shipped, segmented, monkeypatch):
+    live(shipped.folder, segmented, 4)
+    oldest, run = min(shipped.folder.backups.glob("[0-9]*")), Restic.run
+
+    def delete_during_upload(restic, *arguments, **options):
+        output = run(restic, *arguments, **options)
+        if oldest.name in arguments:
+            shutil.rmtree(oldest)
+            raise SnapshotIncomplete("backup", "no such file or directory")
+        return output
+
+    monkeypatch.setattr(Restic, "run", delete_during_upload)
+    assert name_backup(4) in send(shipped.folder, 4).backup_names
+    assert not oldest.exists()
 
 
 def test_backups_whose_key_has_been_replaced_do_not_count(shipped):
