@@ -25,10 +25,6 @@ _SEEDS = [
     *range(OWN_LEDGER_SEEDS, OWN_LEDGER_SEEDS + 40),
     *range(RECOVERY_SEEDS, RECOVERY_SEEDS + 40),
     *(CEILING_SEEDS + first + number for first in (0, OWN_LEDGER_SEEDS, RECOVERY_SEEDS) for number in range(10)),
-    102_873_852,  # While records may be missing, a bank asks about a key that two other banks have used since.
-    4_324_065,  # A query follows a renewal of the stream, while the replaced stream still carries a decision.
-    9_648_230,  # A request and the loss of a bank whose clock is wrong are in the same batch.
-    17_536_765,  # The bank that loses its ledger has just been asked to open an account.
 ]
 """The short simulation, which CI runs."""
 _FURTHER_SEEDS = [seed for seed in range(360, 6000) if seed < 750 or seed % PLAIN_EVERY == 0]

@@ -161,6 +161,21 @@ async def test_a_renewal_switches_streams_without_a_disconnect(peer):
     assert (old.requests, old.is_done_writing, peer.events) == ([], True, ["connected"] * 3)
 
 
+async def test_a_query_after_a_renewal_waits_for_the_decisions_on_the_replaced_stream(peer, monkeypatch):
+    monkeypatch.setattr(deadlines, "peer_call_s", 3600)
+    old = await peer.accept(1)
+    peer.connection.renew()
+    await peer.opening(2)
+    peer.connection.send(DECISION)
+    await peer.accept(2)
+    await until(lambda: old.requests)
+    flush = asyncio.create_task(peer.connection.flush())
+    await run_ready_tasks()
+    assert not flush.done()
+    old.acknowledge()
+    await asyncio.wait_for(flush, 20)
+
+
 async def test_a_failed_renewal_keeps_the_old_stream_and_is_retried(peer):
     await peer.accept(1)
     peer.connection.renew()
