@@ -192,7 +192,9 @@ class _Shipment:
             return
         if backups:
             self._newest_backup, source = backups[0], _describe_backups(backups)
-            if source.version != self.record.backups_version or not self._has_own(BACKUP):
+            # The storage may have lost snapshots, or may have been restored to an earlier state.
+            is_stored = (newest := self._find_own(BACKUP)) and newest.names == {*source.names}
+            if source.version != self.record.backups_version or not is_stored:
                 try:
                     self._send(BACKUP, source, TRANSFER_TIMEOUT_S)
                 except SnapshotIncomplete:
@@ -209,7 +211,8 @@ class _Shipment:
         for _ in range(_ATTEMPTS):
             began_s, source = time.time(), _require_logs(root, members)
             is_recent = 0 <= began_s - self.record.log_snapshot_s < _HEARTBEAT_S
-            if is_recent and source.version == self.record.log_version and self._has_own(LOG):
+            is_stored = (newest := self._find_own(LOG)) and newest.time_s >= int(self.record.log_snapshot_s)
+            if is_recent and source.version == self.record.log_version and is_stored:
                 self.update(shipped_s=began_s)
                 self._look_for_gap(source)
                 return
@@ -310,9 +313,10 @@ class _Shipment:
             self._restic.run("forget", *expired[start : start + _FORGET_BATCH], timeout_s=TRANSFER_TIMEOUT_S)
         self._restic.run("prune", timeout_s=TRANSFER_TIMEOUT_S)
 
-    def _has_own(self, tag: str) -> bool:
+    def _find_own(self, tag: str) -> Snapshot | None:
+        """Return the newest snapshot of a kind, unless another cluster directory has made it."""
         newest = find_newest(self._snapshots, tag)
-        return newest is not None and newest.host == self._host
+        return newest if newest and newest.host == self._host else None
 
     def _send(self, tag: str, source: _Source, timeout_s: float) -> None:
         self._serial += 1

@@ -169,6 +169,15 @@ def test_a_log_that_does_not_continue_the_backup_is_recorded_until_a_new_backup(
     assert not send(shipped.folder, 5).log_gap
 
 
+@pytest.mark.ci
+def test_the_next_shipment_replaces_the_snapshots_that_the_storage_has_lost(shipped):
+    for snapshot in shipped.restic.list_snapshots()[2:]:
+        (shipped.vault / "snapshots" / snapshot.id).unlink()
+    send(shipped.folder, 3.1)
+    result = shipped.recover_elsewhere()
+    assert (result.backup[-20:], result.decisions) == (name_backup(3), shipped.decisions)
+
+
 def test_an_old_backup_that_is_deleted_during_its_upload_fails_no_shipment(shipped, segmented, monkeypatch):
     live(shipped.folder, segmented, 4)
     oldest, run = min(shipped.folder.backups.glob("[0-9]*")), Restic.run
