@@ -52,6 +52,7 @@ class Repair(StrEnum):
     ACCOUNT_REMOVED = auto()
     ACCOUNT_FROZEN = auto()
     ACCOUNT_CLOSED = auto()
+    LEAVER_PAID = auto()
 
 
 # -- users ----------------------------------------------------------------------
@@ -198,6 +199,7 @@ def list_repairs(then: User, now: User, kept: User, now_us: int) -> Iterator[Rep
     differences = {
         Repair.ROLE: then.role != now.role,
         Repair.LIMITS: (then.limits or NO_LIMITS) != (now.limits or NO_LIMITS),
+        Repair.LEAVER_PAID: not set(then.unpaid_withdrawals) <= set(now.unpaid_withdrawals),
         Repair.MERCHANT: then.merchant != now.merchant,
         Repair.ENROLMENT: kept.is_unenrolled and not (then.is_unenrolled and now.is_unenrolled),
         Repair.IBAN: len({frozenset(account.iban for account in user.accounts) - {""} for user in (then, now)})

@@ -15,13 +15,14 @@ from nodes.storage.gateway_tables import BANK_TRANSFER, save_bank_transfers
 from nodes.storage.interface import GatewayStore
 
 
-async def take_bank_transfers_back(store: GatewayStore, latest: GatewayStore) -> list[BankTransfer]:
+async def take_bank_transfers_back(store: GatewayStore, latest: GatewayStore) -> tuple[list[BankTransfer], str]:
     """Add the transfers of ``latest`` whose deposits were decided in ``store``, which has the backup's transfers.
 
     Without its record, a credited transfer would be credited again from an export that describes it differently.
-    Returns the transfers that are dismissed only in ``latest``.
+    Returns the transfers that are dismissed only in ``latest``, and the earliest booking date of a transfer that
+    is dropped, or "".
     """
-    undismissed = []
+    undismissed, dropped_dates = [], set[str]()
     async for change in latest.tables.snapshot([BANK_TRANSFER]):
         outcomes, kept = await load_outcomes(store, [transfer.row_id for transfer in change.rows]), []
         for now in change.rows:
@@ -30,10 +31,12 @@ async def take_bank_transfers_back(store: GatewayStore, latest: GatewayStore) ->
                 undismissed.append(now)
             if (outcome := outcomes.get(now.row_id)) and (row := _take_back(then, now, outcome)) != then:
                 kept.append(row)
+            elif not (outcome or then):
+                dropped_dates.add(now.booking_date)
         if kept:
             await store.commit(save_bank_transfers(kept))
     await reopen_bank_transfers(store)
-    return undismissed
+    return undismissed, min(dropped_dates, default="")
 
 
 def _take_back(then: BankTransfer | None, now: BankTransfer, outcome: Decision) -> BankTransfer:

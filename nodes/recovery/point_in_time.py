@@ -103,6 +103,8 @@ class StepBack(Struct, kw_only=True):
     """Whether the settings from cluster.yaml differed between the two times."""
     transfers_known_until_us: int | None = None
     """The Unix time after which recorded bank transfers may be forgotten, or 0 if all of them may be."""
+    first_forgotten_date: str = ""
+    """The earliest booking date of those transfers, which is usually days before they were recorded."""
     undismissed: list[str] = []
     """The amount and the booking date of each bank transfer whose dismissal is undone."""
 
@@ -423,7 +425,7 @@ async def _take_transfers_back(back: _Histories, table: str) -> None:
     is_saved_in_time = back.saved_at_us <= back.at_us
     if not is_saved_in_time:
         await _empty(back, table)
-    undismissed = await take_bank_transfers_back(back.store, back.latest)
+    undismissed, back.result.first_forgotten_date = await take_bank_transfers_back(back.store, back.latest)
     back.result.undismissed = [
         f"{format_money(transfer.amount_minor, transfer.currency)} of {transfer.booking_date}"
         for transfer in sorted(undismissed, key=lambda transfer: transfer.booking_date, reverse=True)

@@ -20,8 +20,8 @@ _REVOKE_AGAIN = (
     " valid again. Revoke it again, and revoke any certificate before the start."
 )
 _UPLOAD_AGAIN = (
-    "Download the statements of those days from the real bank, in the same kind of export as before, and upload"
-    " them again. No transfer is credited twice."
+    "Download the statements {} from the real bank, in the same kind of export as before, and upload them again."
+    " No transfer is credited twice."
 )
 _RENEW = "`cluster user import FILE --renew --links NEW_FILE` for the members in a file"
 _REPAIRS = {
@@ -32,6 +32,10 @@ _REPAIRS = {
     Repair.LOGIN_REMOVED: (
         "These users were secured, or lost their login in another way, and still cannot log in",
         "Once you have verified who is asking, run `cluster user invite NAME`",
+    ),
+    Repair.LEAVER_PAID: (
+        "These leavers were recorded as paid later, and are listed under Leavers to pay again",
+        "Do not pay them twice: check the real bank account and the cash, and record each real payment again",
     ),
     Repair.PASSKEY: ("These users lose a later passkey", "They can log in with an older one, and add it again"),
     Repair.API_KEY: ("These users lose an API key", "They must create a new one, with `key create` in the shell"),
@@ -256,7 +260,8 @@ def _describe_transfers(back: StepBack) -> Iterator[str]:
     if (known_us := back.transfers_known_until_us) is not None:
         since = f" since {format_time(known_us)}" if known_us else ""
         yield f"The bank transfers that were recorded{since} are forgotten, unless their deposits are kept."
-        yield f"  {_UPLOAD_AGAIN}"
+        days = f"from {back.first_forgotten_date} on" if back.first_forgotten_date else "of the latest imports"
+        yield f"  {_UPLOAD_AGAIN.format(days)}"
     if back.undismissed:
         yield f"These bank transfers are no longer dismissed: {_first_names(back.undismissed)}."
         yield "  If staff have already sent one back or booked it by hand, it must not move money a second time."
@@ -268,7 +273,7 @@ def _describe_history(history: GatewayRecoveryResult) -> Iterator[str]:
         yield "Tell the banks and merchants when the history ends. A payment that left no record is not listed."
     if history.is_new_timeline:
         yield "If members top up by bank transfer, the latest imports and dismissals may be lost."
-        yield f"  {_UPLOAD_AGAIN}"
+        yield f"  {_UPLOAD_AGAIN.format('of those imports')}"
     if history.committed:
         yield f"The banks' ledgers have added {pluralize(history.committed, 'later transaction')}."
     if names := history.without_password:

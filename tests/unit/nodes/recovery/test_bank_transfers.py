@@ -74,7 +74,7 @@ def test_what_a_thief_has_forged_or_dismissed_does_not_survive_a_step_back(site)
     assert read_rows(site) == []
     assert (state_on_upload(site, 300), state_on_upload(site, 50)) == (State.MATCHED, State.MATCHED)
     assert sorted(result.step_back.undismissed) == ["₹0.50 of 2027-01-05", "₹3.00 of 2027-01-05"]
-    assert any("upload" in line for line in describe_plan(result))
+    assert any("upload" in line and "2027-01-05" in line for line in describe_plan(result))
 
 
 def test_the_backups_transfers_go_back_to_their_earlier_state(site):
