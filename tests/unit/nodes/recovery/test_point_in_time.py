@@ -226,6 +226,14 @@ def test_neither_subject_of_a_relinked_customer_logs_in_until_the_bank_decides(s
     assert enrol("ravi", new, relink(ravi, "thief", new)).is_enabled
 
 
+def test_the_plan_names_a_leaver_who_was_paid_later_and_is_owed_again(site):
+    with site.running() as nodes:
+        store_user(nodes, replace(load_user(nodes, "alice"), unpaid_withdrawals=("departure",)))
+    with later(site) as nodes:
+        store_user(nodes, replace(load_user(nodes, "alice"), unpaid_withdrawals=()))
+    assert site.recover(to_us=MOMENT_US).step_back.repairs == {Repair.LEAVER_PAID: ["alice"]}
+
+
 def test_going_back_erases_a_later_contact_but_not_the_earlier_name(site):
     def store(nodes, *rows):
         changes = GatewayChanges(registry=RegistryWrites(display_names=rows))
