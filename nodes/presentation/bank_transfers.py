@@ -92,7 +92,7 @@ def fingerprint(statement: BankStatement) -> str:
             it.amount_minor,
             it.currency,
             it.is_credit,
-            it.is_reversal or it.is_return,
+            it.is_reversal or (it.is_return and 2),  # A credit's ID depends on which of the marks it has.
             it.bank_reference,
             it.text,
             it.counterparty,

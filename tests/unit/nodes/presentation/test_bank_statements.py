@@ -132,6 +132,13 @@ def test_removing_the_mark_of_a_return_changes_the_fingerprint():
     assert len({fingerprint(read_bank_statement(file)) for file in files}) == 2
 
 
+def test_exchanging_the_mark_of_a_returned_payout_changes_the_fingerprint():
+    returned = read_bank_statement(file_of(entry(detail(ANNA, RETURNED))))
+    original = fingerprint(returned)
+    returned.entries[0].is_return, returned.entries[0].is_reversal = False, True
+    assert fingerprint(returned) != original
+
+
 def test_the_statements_of_one_account_are_joined_without_their_overlap():
     def closing(day: str, amount: str, direction: str) -> str:
         return tag("Bal", tag("Tp/CdOrPrtry/Cd", "CLBD") + money(amount, direction) + tag("Dt/Dt", day))
