@@ -47,7 +47,8 @@ def warn_of_transfer(state: int, is_credit: bool) -> str:
         return (
             "The real bank has taken back an earlier credit. If the unmatched list has that credit, dismiss both,"
             " and withdraw nothing. Otherwise, if a member was credited for it, withdraw the amount from the"
-            " member's account, and then dismiss this reversal."
+            " member's account, and then dismiss this reversal. If you have sent this money back yourselves,"
+            " dismiss only the reversal, and assign any later transfer of that member that is listed."
         )
     return "Credit it only if the reversal belongs to another transfer." if state == State.REVERSED else ""
 

@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from contextvars import ContextVar
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -25,7 +26,7 @@ from nodes.gateway.codecs.funding import parse_row
 from nodes.gateway.codecs.payments import rejection_error
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.queries.batches import match_batch, refuse_contradictions
-from nodes.gateway.queries.funding import Series, has_row_id, load_series, read_series, scan_committed
+from nodes.gateway.queries.funding import Series, load_series, prefix_of, read_series, scan_committed
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, RpcError, Unavailable
 
 _IN_FLIGHT_MAX = 100
@@ -56,12 +57,14 @@ class Funder:
         self._submitter = submitter
         self._currency = currency
 
-    async def order(self, kind: Kind, rows: Sequence[Row], actor: str) -> list[Decision]:
+    async def order(
+        self, kind: Kind, rows: Sequence[Row], actor: str, others: Iterable[str] = ()
+    ) -> list[Decision]:
         """Order each row whose row ID has not been committed, and return one decision for each row.
 
         If a row ID was committed earlier, its decision is returned, even if it has another kind, account or
         amount. A declined row is attempted again by the next call, unless that call carries out an older
-        proposal.
+        proposal. ``others`` are the request's remaining row IDs, whose deposits were not made by hand.
 
         Raises `InvalidArgument` before any money moves if a row is malformed. If a row cannot be started, the
         other rows are completed, and then its `RpcError` is raised, such as `Unavailable` if its bank is down.
@@ -81,7 +84,7 @@ class Funder:
 
         await self._require_records()
         await read_series(self._engine, series.values())
-        by_hand = await find_made_by_hand(self._engine, kind)
+        by_hand = await find_made_by_hand(self._engine, kind, map(Series.of_row_id, chain(series, others)))
         await _run_all([partial(complete, row_id) for row_id in series])
         return [decided[row.row_id] for row in rows]
 
@@ -112,7 +115,8 @@ class Funder:
                 batch.match(account, series[account].attempts(), {})
 
         if batch.row_ids:
-            await self.order(batch.kind, [progress.row for progress in batch.rows if progress.is_left], actor)
+            left = [progress.row for progress in batch.rows if progress.is_left]
+            await self.order(batch.kind, left, actor, batch.row_ids)
         else:
             by_hand = await find_made_by_hand(self._engine, batch.kind, series.values())
             await _run_all([partial(complete, account) for account in batch.by_account])
@@ -158,15 +162,15 @@ def _effect_of(transaction: Transaction) -> _Effect:
 async def find_made_by_hand(engine: PaymentEngine, kind: Kind, own: Iterable[Series] = ()) -> set[_Effect]:
     """If the current call finishes a proposal, return what others have deposited or withdrawn since the proposal.
 
-    A transaction with a row ID is omitted, because that ID says which row it is.
+    The transactions in the proposal's ``own`` series are omitted.
     """
     if not ((approval := current_approval.get()) and approval.is_finishing):
         return set()
-    own_ids = {payment_id for series in own for payment_id in series.decisions}
+    own_prefixes = {series.prefix for series in own}
     return {
         _effect_of(decision.transaction)
         async for decision in scan_committed(engine, kind, approval.proposed_after)
-        if not (decision.transaction.payment_id in own_ids or has_row_id(decision.transaction.payment_id))
+        if prefix_of(decision.transaction.payment_id) not in own_prefixes
     }
 
 

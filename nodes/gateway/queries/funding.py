@@ -40,7 +40,7 @@ class Series:
 
     def __init__(self, first_id: str) -> None:
         self.first_id = parse_payment_id(first_id)
-        self.prefix = self.first_id[:_PREFIX_BYTES]
+        self.prefix = prefix_of(self.first_id)
         self.last_id = self.prefix.ljust(PAYMENT_ID_BYTES, b"\xff")
         self.decisions: dict[bytes, Decision] = {}
         self._number = int.from_bytes(self.first_id[_PREFIX_BYTES:])
@@ -72,6 +72,11 @@ class Series:
     def outcome(self) -> Decision | None:
         """Return a row ID's committed deposit or withdrawal, else its latest decline, else None."""
         return max(self.attempts(), key=attrgetter("is_committed", "sequence"), default=None)
+
+
+def prefix_of(payment_id: bytes) -> bytes:
+    """Return the part of a payment ID that all IDs of its series share."""
+    return payment_id[:_PREFIX_BYTES]
 
 
 def has_row_id(payment_id: bytes) -> bool:

@@ -313,6 +313,9 @@ async def _describe_user_change(
     if request.is_disabled or request.HasField("role") or request.HasField("subject"):
         effect = "The user's sessions and API keys are revoked, and the user's webhook endpoints are suspended."
         details.insert(-1, ("Side effects", effect))
+    if request.remove_merchant and user.merchant and user.merchant.is_cashier:
+        warning = "This user is a cashier. Withdraw the float first, or it becomes money that the user is owed."
+        details.insert(-1, (cautions.WARNING_LABEL, warning))
     if user.role == Role.CUSTOMER and request.HasField("role") and Role(request.role) != user.role:
         details.insert(-1, ("Promotion", "The user's password and passkeys are removed."))
     return Description(f"Change the {user.role.name.lower()} {user.name}: {subjects}", details)

@@ -9,7 +9,7 @@ declines that preceded it, so finishing a proposal never retries a decline that 
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import aclosing, asynccontextmanager
 
 from msgspec.structs import replace
@@ -89,7 +89,9 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             items = await self._record(found.items, found.paired)
             try:
                 await self._deposit(
-                    [(item.transfer, item.account) for item in due if item.transfer], request.actor
+                    [(item.transfer, item.account) for item in due if item.transfer],
+                    request.actor,
+                    (item.transfer.row_id for item in found.items if item.transfer),
                 )
             except RpcError:
                 await self._record_outcomes(items)
@@ -146,13 +148,16 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             await self._engine.confirm_lease()  # It follows any commit that a cancelled call has queued.
             yield
 
-    async def _deposit(self, deposits: Sequence[tuple[BankTransfer, str]], actor: str) -> None:
+    async def _deposit(
+        self, deposits: Sequence[tuple[BankTransfer, str]], actor: str, others: Iterable[str] = ()
+    ) -> None:
         """Credit each transfer to its account. Raises `Unavailable` if a repeat may credit more of them."""
         rows = [
             Row(account, transfer.amount_minor, top_up.MEMO.format(transfer.booking_date), transfer.row_id)
             for transfer, account in deposits
         ]
-        if rows and (left := sum(map(is_worth_repeating, await self._funder.order(Kind.DEPOSIT, rows, actor)))):
+        decisions = await self._funder.order(Kind.DEPOSIT, rows, actor, others) if rows else []
+        if left := sum(map(is_worth_repeating, decisions)):
             message = f"the bank was unavailable for {left} of {len(rows)} transfers: repeat the request"
             raise Unavailable(message, retry_after_s=RETRY_AFTER_S)
 

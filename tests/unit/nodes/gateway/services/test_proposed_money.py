@@ -22,7 +22,7 @@ from nodes.presentation.bank_transfers import request_import
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tests.support.gateway.bank_statements import IBAN, give_iban, transfer
 from tests.support.gateway.calling import refusal
-from tests.support.gateway.desk import DEPOSIT
+from tests.support.gateway.desk import AS_DAVE, DEPOSIT
 from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.engine import OPERATOR, settle
 from tests.support.gateway.funding import OPENING_MINOR, LedgerConnection
@@ -341,6 +341,28 @@ async def test_finish_leaves_out_a_row_that_has_been_deposited_by_hand(desk, off
     await office.interrupt(proposal)
     await office.change(AWAY, Kind.DEPOSIT, 7)
     assert (states_of(await office.accept(proposal)), office.icici.gains()) == ([LEFT, DONE], [7, 7])
+
+
+@pytest.mark.parametrize("has_ids", [False, True])
+async def test_finish_leaves_out_a_row_that_another_list_with_row_ids_has_made_up(desk, office, has_ids):
+    proposal = await desk.propose("RunBatch", listing((ALICE, 5), (AWAY, 7), has_ids=has_ids))
+    await office.interrupt(proposal)
+    rest = listing((AWAY, 7), key="rest", has_ids=True)
+    rest.batch.rows[0].row_id = "another"
+    await desk.call(OPERATOR, "RunBatch", rest)
+    assert (states_of(await office.accept(proposal)), office.icici.gains()) == ([DONE, LEFT], [0, 7])
+
+
+async def test_finish_does_not_mistake_a_completed_row_with_an_id_for_a_deposit_by_hand(desk, office):
+    proposal = await desk.propose("RunBatch", listing((AWAY, 7), (AWAY, 7), has_ids=True))
+    await office.interrupt(proposal)
+    await desk.call(OPERATOR, "RunBatch", listing((AWAY, 7), has_ids=True))
+    assert (states_of(await office.accept(proposal)), office.icici.gains()) == ([DONE, DONE], [0, 14])
+
+
+async def test_the_approver_is_warned_before_a_float_becomes_a_members_money(desk):
+    await desk.gateway.change("bob", merchant={"name": "Desk", "is_cashier": True})
+    assert warnings_of(await desk.propose("ChangeUser", name="bob", remove_merchant=True, **AS_DAVE))
 
 
 async def test_finish_does_not_mistake_the_lists_own_rows_for_deposits_by_hand(desk, office):
