@@ -47,15 +47,15 @@ def needs_download(folder: ClusterFolder, keys: Keys, options: RecoveryOptions) 
     return True
 
 
-def download_apart(folder: ClusterFolder, keys: Keys, options: RecoveryOptions, site: ClusterFolder) -> list[str]:
+def download_apart(folder: ClusterFolder, keys: Keys, options: RecoveryOptions, site: ClusterFolder) -> Salvage:
     """Download into ``site``, and give it a cluster.yaml that refers to no commit log or backups elsewhere.
 
-    ``folder`` is only read. Returns the `Salvage.losses`. Raises `CommandError` or OSError.
+    ``folder`` is only read. Raises `CommandError` or OSError.
     """
-    losses = _fetch(folder, keys, options, site)
+    salvage = _fetch(folder, keys, options, site)
     text = _replace_setting(decode_text(site.config.read_bytes()), "gateway", "commit_log", COMMIT_LOG)
     atomic_write(site.config, _replace_setting(text, "backups", "directory", site.backups.name).encode())
-    return losses
+    return salvage
 
 
 def _replace_setting(text: str, section: str, setting: str, value: str) -> str:
@@ -67,16 +67,15 @@ def _replace_setting(text: str, section: str, setting: str, value: str) -> str:
     return f"{text[: node.start_mark.index]}{value}{text[node.end_mark.index :]}" if node else text
 
 
-def download(folder: ClusterFolder, keys: Keys, options: RecoveryOptions) -> list[str]:
+def download(folder: ClusterFolder, keys: Keys, options: RecoveryOptions) -> Salvage:
     """Put the backups into ``folder``, and the commit log where cluster.yaml expects it, unless one is there.
 
-    The caller holds the cluster's lock. An interrupted call can be repeated. Returns the `Salvage.losses`. Raises
-    `CommandError` or OSError.
+    The caller holds the cluster's lock. An interrupted call can be repeated. Raises `CommandError` or OSError.
     """
     site = ClusterFolder(folder.state / "download.part", folder.config_name)
     shutil.rmtree(site.root, ignore_errors=True)
     try:
-        losses = _fetch(folder, keys, options, site)
+        salvage = _fetch(folder, keys, options, site)
         config = load_config(site.config)
         for source in sorted((site.root / COMMIT_LOG).iterdir()):
             if has_content(target := config.commit_log(source.name, folder)):
@@ -84,11 +83,15 @@ def download(folder: ClusterFolder, keys: Keys, options: RecoveryOptions) -> lis
             else:
                 _install_log(source, target, folder)
         repository = identify_address(read_address(site.offsite_keys))
-        write_shipments(folder, replace(read_shipments(folder), repository=repository))
+        record = replace(read_shipments(folder), repository=repository)
+        if salvage.damage:  # With all shares of the data due, the warning lasts until every share has been read.
+            record = replace(record, check_error=" ".join(salvage.damage), read_s=1.0)
+            options.announce(f"After the recovery, note that {record.describe_failed_check()}.")
+        write_shipments(folder, record)
         site.backups.rename(folder.backups)  # This comes last, because it tells a repetition not to download.
     finally:
         shutil.rmtree(site.root, ignore_errors=True)
-    return losses
+    return salvage
 
 
 def download_earlier(
@@ -141,7 +144,7 @@ def _unpack_keys(keys: Keys, site: ClusterFolder) -> None:
             atomic_write(site.root / name, content)
 
 
-def _fetch(folder: ClusterFolder, keys: Keys, options: RecoveryOptions, site: ClusterFolder) -> list[str]:
+def _fetch(folder: ClusterFolder, keys: Keys, options: RecoveryOptions, site: ClusterFolder) -> Salvage:
     """Give ``site`` the newest snapshots, and the cluster.yaml that the recovery will use."""
     _unpack_keys(keys, site)
     salvage = Salvage(Restic(site.offsite_keys, site.shipment_cache), keys, options)
@@ -149,7 +152,7 @@ def _fetch(folder: ClusterFolder, keys: Keys, options: RecoveryOptions, site: Cl
     backup = fetch_newest(salvage, keys, options, site)
     is_provided = folder.config.exists() and not is_unedited_template(folder.config)
     atomic_write(site.config, folder.config.read_bytes() if is_provided else backup.read(folder.config_name))
-    return salvage.losses
+    return salvage
 
 
 def _install_log(source: Path, target: Path, folder: ClusterFolder) -> None:

@@ -40,6 +40,7 @@ from orchestrator.backup.download import download, download_apart, download_earl
 from orchestrator.backup.keys import Keys, find_keys, find_lost_revocations
 from orchestrator.backup.moving import find_former_files, retire_file
 from orchestrator.backup.outbox import forget_dropped, recover_outbox
+from orchestrator.backup.salvage import Salvage
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_users
@@ -72,7 +73,7 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
         )
     advice = "run `cluster down` first, or run `cluster recover BANK` to recover one bank while the others pay"
     with stopped(folder, advice), _scratch(folder) as scratch:
-        filled, order = _prepare(folder, options, scratch if options.dry_run else None)
+        filled, order, _ = _prepare(folder, options, scratch if options.dry_run else None)
         config = filled.config
         if not options.dry_run:
             refuse_foreign_commit_logs(config, folder)
@@ -122,17 +123,20 @@ def rehearse(
 
     This only reads the configuration, the keys, the backups and the commit logs, so the cluster can be running.
     The files are created in ``parent``, or else in TMPDIR. ``logs`` replaces the cluster's own commit logs.
-    Raises `CommandError` if a recovery would fail.
+    Raises `CommandError` if a recovery would fail, or if the download has met damage.
     """
     with sigterm_as_ctrl_c(), _scratch(folder, parent) as scratch:
-        filled, order = _prepare(folder, options, scratch, logs)
+        filled, order, salvage = _prepare(folder, options, scratch, logs)
         # Prove that the saved keys would also suffice on a new machine, unless this is one.
         if options.keys and order.backups and folder.ca_certificate.exists():
             empty = ClusterFolder(scratch.root / "new", folder.config_name)
             _fill(empty, order.backups, find_keys(empty, options.keys), options, empty)
         locations = {node: scratch.database(node) for node in filled.config.nodes}
         options.announce("This rehearsal treats every database as missing. The real databases are not touched.")
-        return _recover(locations, scratch.outbox, replace(order, reports=scratch.logs, is_rehearsal=True))
+        result = _recover(locations, scratch.outbox, replace(order, reports=scratch.logs, is_rehearsal=True))
+    if salvage:
+        salvage.require_intact()
+    return result
 
 
 @contextmanager
@@ -148,16 +152,19 @@ def _prepare(
     options: RecoveryOptions,
     into: ClusterFolder | None,
     logs: Sequence[LogLocation] | None = None,
-) -> tuple[Filled, RecoveryOrder]:
-    """Find the keys, backups and logs. Write any missing configuration to ``folder``, or else to ``into``."""
+) -> tuple[Filled, RecoveryOrder, Salvage | None]:
+    """Find the keys, backups and logs. Write any missing configuration to ``folder``, or else to ``into``.
+
+    The last item of the result is the download from the repository, if there was one.
+    """
     keys = find_keys(folder, options.keys)
-    is_downloaded, losses = needs_download(folder, keys, options), []
+    is_downloaded, salvage = needs_download(folder, keys, options), None
     if is_downloaded and into:
         site = ClusterFolder(into.root / "download", folder.config_name)
-        losses = download_apart(folder, keys, options, site)
+        salvage = download_apart(folder, keys, options, site)
         folder, options = site, replace(options, backup=site.backups)
     elif is_downloaded:
-        losses = download(folder, keys, options)
+        salvage = download(folder, keys, options)
     written = list_backup_directories(folder)
     backups, errors = options.find_backups(
         [folder.backups, *written], keys.backup, folder.read_cluster_id(), is_required=not folder.config.exists()
@@ -185,10 +192,10 @@ def _prepare(
     )
     ceilings = {name: bank.ceiling for name, bank in config.banks.items()}
     declared = _read_declared(config)
-    return filled, replace(
+    order = replace(
         options.order(heads, backups, reports=folder.logs),
         backup_traces=records or ([folder.backups] if errors else []),
-        losses=[*losses, *find_lost_revocations(config.folder, keys, heads)],
+        losses=[*(salvage.losses if salvage else ()), *find_lost_revocations(config.folder, keys, heads)],
         declared=declared or (),
         has_current_users_file=declared is not None and not filled.is_from_backup,
         ceilings={
@@ -200,6 +207,7 @@ def _prepare(
         own_ledgers=own_ledgers,
         check_settings=partial(_require_current_settings, config, is_from_backup=filled.is_from_backup),
     )
+    return filled, order, salvage
 
 
 def _fill(

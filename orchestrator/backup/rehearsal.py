@@ -86,11 +86,7 @@ def _rehearse_shipped(folder: ClusterFolder, options: RecoveryOptions) -> Recove
         logs = locate_logs((site.root / COMMIT_LOG).iterdir())
         # A log that was shipped during payments has a head file that is slightly ahead, which counts as a loss.
         result = rehearse(folder, replace(options, backup=site.backups, confirm=lambda _: None), site.root, logs)
-        if salvage.damage:
-            raise CommandError(
-                f"a recovery would succeed, but the repository is damaged ({' '.join(salvage.damage)}): follow"
-                " docs/how-to/backup.md#replace-a-damaged-repository"
-            )
+        salvage.require_intact()
         if gap := explain_gap(Heads(logs, keys.commit_log), backup):
             raise CommandError(
                 f"the shipped commit log does not continue the backup {backup.path.name} ({gap}): run"

@@ -42,6 +42,14 @@ class Salvage:
             text = f"The repository's snapshot {unreadable[:8]} is damaged, and may have been the newest."
             self._report(text, is_loss=True)
 
+    def require_intact(self) -> None:
+        """Fail a rehearsal that has succeeded despite damage, because the next damage may cost more."""
+        if self.damage:
+            raise CommandError(
+                f"a recovery would succeed, but the repository is damaged ({' '.join(self.damage)}): follow"
+                " docs/how-to/backup.md#replace-a-damaged-repository"
+            )
+
     def list_backups(self) -> set[str]:
         """Return the names of all backups in the repository."""
         return {name for snapshot in self._select(BACKUP) for name in snapshot.backups}

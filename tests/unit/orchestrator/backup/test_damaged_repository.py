@@ -9,6 +9,7 @@ import pytest
 
 from nodes.common.errors import CommandError
 from nodes.recovery.options import RecoveryOptions
+from orchestrator.backup.recover_cluster import rehearse
 from orchestrator.backup.rehearsal import rehearse_and_record
 from orchestrator.backup.restic import BACKUP, LOG, Restic, SnapshotIncomplete, find_newest
 from orchestrator.config.paths import ClusterFolder
@@ -124,6 +125,19 @@ def test_the_rehearsal_reads_the_repository_and_names_its_damage(shipped):
     flip(shipped.database(3))
     with pytest.raises(CommandError, match=name_backup(3)):
         rehearse_and_record(shipped.folder, options)
+
+
+@pytest.mark.ci
+def test_damage_fails_a_spare_machines_rehearsal_and_stays_a_warning_on_a_new_machine(shipped):
+    flip(shipped.database(2))
+    (spare := shipped.root / "spare").mkdir()
+    with pytest.raises(CommandError, match=name_backup(2)):
+        rehearse(ClusterFolder(spare), RecoveryOptions(actor="eve", reason="test", keys=shipped.keys))
+    shipped.recover_elsewhere()
+    new = ClusterFolder(shipped.root / "new")
+    for day in 40, 40.1:  # The second shipment repeats the check.
+        with pytest.raises(CommandError, match="failed its check"):
+            send(new, day, thins=None, take_over=True)
 
 
 @pytest.mark.parametrize(
