@@ -72,7 +72,7 @@ def _check_next_start(config: ClusterConfig, nodes: Nodes) -> Iterator[NodeWarni
         return
     try:
         config = load_config(config.folder.config)
-        _require_valid_users(config.folder.config, _stamp(config.folder.config), _stamp(config.users))
+        _require_valid_users(config.folder.config, *map(_identify_version, (config.folder.config, config.users)))
         config.load_proxy()
         refuse_test_settings(config)
         require_choices(config)
@@ -88,17 +88,20 @@ def _check_next_start(config: ClusterConfig, nodes: Nodes) -> Iterator[NodeWarni
 
 
 def _is_being_edited(path: Path) -> bool:
-    return 0 <= time.time() - _stamp(path) < _EDIT_GRACE_S
-
-
-def _stamp(path: Path) -> float:
     with suppress(OSError):
-        return path.stat().st_mtime
-    return 0.0
+        return 0 <= time.time() - path.stat().st_mtime < _EDIT_GRACE_S
+    return False
+
+
+def _identify_version(path: Path) -> int:
+    """Return the file's change time. Unlike the modification time, a copy or a restore cannot preserve it."""
+    with suppress(OSError):
+        return path.stat().st_ctime_ns
+    return 0
 
 
 @lru_cache(maxsize=1)  # A users.json can be large, and rarely changes.
-def _require_valid_users(config_path: Path, *_stamps: float) -> None:
+def _require_valid_users(config_path: Path, *_versions: int) -> None:
     read_users(load_config(config_path))
 
 
