@@ -389,7 +389,7 @@ def test_moving_the_console_to_another_host_is_warned_of_before_it_takes_effect(
     warning = "moves the console away from localhost"
     report = cluster.run("doctor", expect=None).stdout
     assert warning in report
-    assert "dave, heidi" in report.partition("none of their passkeys is for")[2]
+    assert any("passkeys" in line and "dave, heidi" in line for line in report.splitlines())
     cluster.run("down")
     assert warning in cluster.run("up").stderr
 

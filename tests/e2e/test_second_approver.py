@@ -8,6 +8,7 @@ import pytest
 from playwright.sync_api import expect
 
 from interbank import Unauthenticated
+from nodes.control.client import send_command
 from nodes.security.passwords import hash_password
 from tests.support.browser import assert_finished, button, confirm, is_submission
 from tests.support.failpoints import held_at
@@ -222,10 +223,15 @@ def test_a_failover_between_the_acceptance_and_its_answer_deposits_once_and_keep
     for page, other in ((second, first_link), (olga, second_link)):
         expect(page.locator(f"#duplicates a[href='{other.partition('?')[0]}']")).to_be_visible()
     assert_finished(olga)
+    # The console's calls alternate between the replicas, and a follower would repeat the acceptance by itself.
+    [follower] = {"gateway-1", "gateway-2"} - {leader}
+    send_command(cluster.config.folder.control_socket, {"do": "halt", "node": follower, "kill": True})
+    wait_until(lambda: cluster.nodes()[follower].state == "STOPPED", "the follower has stopped")
     with held_at(cluster.config.folder.failpoint_file("gateway"), "gateway.decision.after-commit") as is_reached:
         button(olga, "Accept").click()
         wait_until(is_reached, "the commit of the deposit")
         os.kill(cluster.nodes()[leader].pid, signal.SIGKILL)
+    send_command(cluster.config.folder.control_socket, {"do": "restart", "node": follower})
     wait_until(lambda: olga.goto(first_link).ok and button(olga, "Finish").is_visible(), "the new leader")
     expect(olga.locator(".notice.green")).to_contain_text("has taken effect, so do not propose it again")
     assert_finished(olga)
