@@ -82,19 +82,19 @@ def shipped(folder, segmented, quick_repositories):
     return Shipped(folder, segmented)
 
 
-def case(name, *values, ci=False):
-    return pytest.param(*values, id=name, marks=pytest.mark.ci if ci else ())
+def case(name, *values):
+    return pytest.param(*values, id=name)
 
 
 @pytest.mark.parametrize(
     ("find", "named", "start", "lost"),
     [
         case("an older backup", lambda shipped: shipped.database(2), [2], 3, 0),
-        case("the newest backup", lambda shipped: shipped.database(3), [3], 2, 0, ci=True),
+        case("the newest backup", lambda shipped: shipped.database(3), [3], 2, 0),
         case("the tree of the backups", lambda shipped: shipped.tree(BACKUP), [3], 2, 0),
         case("the snapshot of the backups", lambda shipped: shipped.snapshot(BACKUP), [], 2, 0),
-        case("an index", lambda shipped: Byte(max(shipped.vault.glob("index/*")), 50), [], 3, 0, ci=True),
-        case("the tree of the log", lambda shipped: shipped.tree(LOG), [], 3, 1, ci=True),
+        case("an index", lambda shipped: Byte(max(shipped.vault.glob("index/*")), 50), [], 3, 0),
+        case("the tree of the log", lambda shipped: shipped.tree(LOG), [], 3, 1),
         case("the snapshot of the log", lambda shipped: shipped.snapshot(LOG), [], 3, 1),
         case("the last segment", Shipped.segment, [], 3, None),
     ],
@@ -127,7 +127,6 @@ def test_the_rehearsal_reads_the_repository_and_names_its_damage(shipped):
         rehearse_and_record(shipped.folder, options)
 
 
-@pytest.mark.ci
 def test_damage_fails_a_spare_machines_rehearsal_and_stays_a_warning_on_a_new_machine(shipped):
     flip(shipped.database(2))
     (spare := shipped.root / "spare").mkdir()
@@ -157,7 +156,6 @@ def test_a_damaged_key_or_config_is_noticed_and_a_new_repository_ends_the_proble
     assert shipped.recover_elsewhere().decisions == shipped.decisions
 
 
-@pytest.mark.ci
 def test_the_daily_checks_find_any_damage_within_a_month_and_never_forget_it(shipped):
     flip(damaged := shipped.database(2))
     failures = []
@@ -172,7 +170,6 @@ def test_the_daily_checks_find_any_damage_within_a_month_and_never_forget_it(shi
     assert not send(shipped.folder, 31.1, thins=None).check_error
 
 
-@pytest.mark.ci
 def test_a_log_that_does_not_continue_the_backup_is_recorded_until_a_new_backup(shipped, segmented):
     with segmented.running() as nodes:
         nodes.pay(1)
@@ -183,7 +180,6 @@ def test_a_log_that_does_not_continue_the_backup_is_recorded_until_a_new_backup(
     assert not send(shipped.folder, 5).log_gap
 
 
-@pytest.mark.ci
 def test_the_next_shipment_replaces_the_snapshots_that_the_storage_has_lost(shipped):
     for snapshot in shipped.restic.list_snapshots()[2:]:
         (shipped.vault / "snapshots" / snapshot.id).unlink()
@@ -224,7 +220,6 @@ def test_a_snapshot_from_a_wrong_clock_passes_its_date_to_no_other_and_is_not_th
     assert shipped.recover_elsewhere().backup.endswith(name_backup(5))
 
 
-@pytest.mark.ci
 def test_a_key_file_cannot_make_restic_take_a_gigabyte(folder, segmented, quick_repositories, tmp_path):
     configure(folder)
     live(folder, segmented, 1)
