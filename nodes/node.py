@@ -23,10 +23,9 @@ from nodes.common.errors import TransientError
 from nodes.common.file_watch import FileWatch
 from nodes.common.process import NodeOptions, diagnose_exits_with, spawn_or_die
 from nodes.common.tasks import cancel_all, first_to_end
-from nodes.common.warning_codes import WarningCode, add_warning
-from nodes.core.lease import Lease, LeaseTimer, Offer
-from nodes.core.partitions import PartitionRule
 from nodes.core.process_names import GATEWAY
+from nodes.core.replication.lease import Lease, LeaseTimer, Offer
+from nodes.core.replication.partitions import PartitionRule
 from nodes.replica.forwarding import forward_to
 from nodes.replica.probes import Prober
 from nodes.replica.router import ReadOwnFiles, Route, Router
@@ -41,6 +40,7 @@ from nodes.storage.interface import Database, Follower, Store
 from nodes.telemetry.disk import DiskMonitor
 from nodes.telemetry.logs import EventLog
 from nodes.telemetry.monitoring import serve_monitoring
+from nodes.telemetry.warning_codes import WarningCode, add_warning
 
 NodeStore = TypeVar("NodeStore", bound=Store)
 

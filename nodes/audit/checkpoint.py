@@ -2,7 +2,7 @@
 
 The checkpoint contains the head of each node's hash chain, and the sums that the audit calculated up to those
 heads. Its size depends on the number of accounts, not on the number of payments. Do not confuse it with a *peer
-checkpoint*, which is one node's stored copy of another node's chain head (`nodes.core.hash_chain`).
+checkpoint*, which is one node's stored copy of another node's chain head (`nodes.core.history.hash_chain`).
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from msgspec.structs import replace
 
 from nodes.audit.record_types import AccountStatus, Entry
-from nodes.core.hash_chain import ChainHead
+from nodes.core.history.hash_chain import ChainHead
 from nodes.core.models import IdempotencyKey, Record, Transaction
 
 CHECKPOINT_KIND = "audit checkpoint"

@@ -9,9 +9,9 @@ from nodes.audit.effects import is_customer, reserved_by
 from nodes.audit.follow_ons import NEED_REFERENCE, FollowOnChecker
 from nodes.audit.reconcile import Finding, Reconciliation
 from nodes.audit.windows import WindowChecker
+from nodes.core.history.records import BankRecords, GatewayRecords
 from nodes.core.models import Decision, Kind, Outcome
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import BankRecords, GatewayRecords
 from nodes.storage import Grouping
 
 

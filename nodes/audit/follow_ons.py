@@ -35,6 +35,7 @@ from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.effects import AUTHORIZATION_ENDINGS, GATEWAY_ONLY
 from nodes.audit.reconcile import Finding
 from nodes.common.progress import Progress
+from nodes.core.history.records import GatewayRecords
 from nodes.core.models import (
     BY_GATEWAY,
     BY_OPERATOR,
@@ -48,7 +49,6 @@ from nodes.core.models import (
     Transaction,
 )
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import GatewayRecords
 from nodes.storage import Grouping
 from nodes.storage.copy import pages
 

@@ -13,9 +13,9 @@ from nodes.audit.effects import TRANSFERS, banks_of, clearing_account, is_cleari
 from nodes.audit.matching import Posting, actual_posting, expected_posting
 from nodes.audit.record_types import Entry, Hold
 from nodes.common.progress import Progress
+from nodes.core.history.records import BankRecords, ClientReceipt, GatewayRecords, last_gateway_recovery
 from nodes.core.models import UNKNOWN_USER, AttemptKey, Decision, IdempotencyKey, Kind, Outcome, Transaction
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import BankRecords, ClientReceipt, GatewayRecords, last_gateway_recovery
 from nodes.core.validation import format_payment_id
 from nodes.storage.copy import pages
 

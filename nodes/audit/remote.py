@@ -28,10 +28,8 @@ from nodes.audit.record_types import Account, Entry
 from nodes.audit.service import StatePage
 from nodes.audit.unlisted import UnlistedAccount, find_unlisted
 from nodes.common.progress import Progress
-from nodes.core.hash_chain import ChainHead, ChainPage, genesis_head
-from nodes.core.models import Decision
-from nodes.core.process_names import GATEWAY
-from nodes.core.records import (
+from nodes.core.history.hash_chain import ChainHead, ChainPage, genesis_head
+from nodes.core.history.records import (
     CHAIN_PAGE,
     RECORDS_PAGE,
     BankRecords,
@@ -42,6 +40,8 @@ from nodes.core.records import (
     RegistryRecords,
     SummaryPage,
 )
+from nodes.core.models import Decision
+from nodes.core.process_names import GATEWAY
 from nodes.storage.copy import copy_node
 from nodes.storage.errors import DAMAGE_REMEDY, DamagedPage, NotInChain
 from nodes.storage.interface import Database

@@ -21,16 +21,16 @@ from interbank.tls import MESSAGE_BYTES_MAX
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import audit_pb2_grpc
 from interbank.v1.bank_pb2 import BankSnapshot
-from nodes.core.bank_transfers import BankTransfer
-from nodes.core.display_names import DisplayName
+from nodes.core.closed_loop.bank_transfers import BankTransfer
 from nodes.core.heuristic import Resolution
+from nodes.core.history.records import CHAIN_PAGE, RECORDS_PAGE, Recovery, RegisteredFile, SummaryPage
 from nodes.core.ledger import Account, Hold
 from nodes.core.models import Contradiction, Decision, Record
-from nodes.core.records import CHAIN_PAGE, RECORDS_PAGE, Recovery, RegisteredFile, SummaryPage
-from nodes.core.registry import RegistryChange, StoredPassword, UserRow
 from nodes.core.settlement import Window
+from nodes.core.users.display_names import DisplayName
+from nodes.core.users.registry import RegistryChange, StoredPassword, UserRow
+from nodes.core.users.webhooks import Endpoint, Truncation
 from nodes.core.validation import EPOCH_MAX
-from nodes.core.webhooks import Endpoint, Truncation
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import Aborted, PermissionDenied, Unimplemented, invalid_fields
 from nodes.storage.errors import DamagedPage

@@ -7,7 +7,7 @@ from msgspec import DecodeError
 
 from nodes.audit.effects import is_customer
 from nodes.audit.record_types import Account, AccountStatus
-from nodes.core.registry import User, UserRow, current_users
+from nodes.core.users.registry import User, UserRow, current_users
 
 
 class UnlistedAccount(NamedTuple):

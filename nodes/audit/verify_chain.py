@@ -1,4 +1,4 @@
-"""Verifies each hash chain (`nodes.core.hash_chain`) against its records and against its peers' checkpoints."""
+"""Verifies each hash chain (`nodes.core.history.hash_chain`) against its records and against its peers' checkpoints."""
 
 from bisect import bisect_right
 from collections import defaultdict
@@ -10,7 +10,7 @@ from operator import attrgetter, itemgetter
 
 from nodes.audit.reconcile import Finding
 from nodes.audit.record_types import Entry
-from nodes.core.hash_chain import (
+from nodes.core.history.hash_chain import (
     ChainHead,
     EntryContent,
     PeerCheckpoint,
@@ -18,9 +18,9 @@ from nodes.core.hash_chain import (
     check_entry,
     genesis_head,
 )
+from nodes.core.history.records import BankRecords, Chain, GatewayRecords
 from nodes.core.models import Decision
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import BankRecords, Chain, GatewayRecords
 
 
 class ChainVerifier:

@@ -11,7 +11,7 @@ from nodes.audit.checkpoint import WindowCheckpoint
 from nodes.audit.effects import CUSTOMER_TRANSFERS
 from nodes.audit.reconcile import Finding
 from nodes.audit.record_types import Window
-from nodes.core.hash_chain import ChainHead
+from nodes.core.history.hash_chain import ChainHead
 from nodes.core.models import BY_OPERATOR, Decision, Kind, Outcome
 from nodes.core.process_names import GATEWAY
 

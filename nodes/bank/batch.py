@@ -19,7 +19,7 @@ from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank.snapshot import AccountsSnapshot
 from nodes.common.failpoints import failpoint
-from nodes.core.hash_chain import ChainHead, HashChain, newer_proof
+from nodes.core.history.hash_chain import ChainHead, HashChain, newer_proof
 from nodes.core.ledger import Entry, Hold, Ledger
 from nodes.core.mandates import end_key
 from nodes.core.models import (
@@ -32,8 +32,8 @@ from nodes.core.models import (
     Prepare,
     Vote,
 )
-from nodes.core.outbox import Outbox
-from nodes.core.own_ledger import Call, Completion, OwnLedgerParticipant
+from nodes.core.own_ledger.outbox import Outbox
+from nodes.core.own_ledger.participant import Call, Completion, OwnLedgerParticipant
 from nodes.core.participant import Participant
 from nodes.core.process_names import GATEWAY
 from nodes.core.settlement import Clearing, clearing_of
@@ -142,7 +142,7 @@ async def load_state(
 ) -> BankState:
     """Load the initial state of ``bank`` from its store.
 
-    For a bank with its own ledger, pass a random string as ``generation`` (see `nodes.core.transfers`).
+    For a bank with its own ledger, pass a random string as ``generation`` (see `nodes.core.own_ledger.transfers`).
     `Participant` describes ``ceiling_minor``.
     """
     head, holds = await store.chain_head(), await store.holds()

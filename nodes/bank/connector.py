@@ -28,8 +28,8 @@ from interbank.money import EXPONENTS
 from interbank.sanitize import escape_unprintable
 from nodes.common.errors import ConfigError
 from nodes.core.ledger import BALANCE_MAX
-from nodes.core.outbox import PAGE, Follow
-from nodes.core.own_ledger import Call, Completion, Lookup
+from nodes.core.own_ledger.outbox import PAGE, Follow
+from nodes.core.own_ledger.participant import Call, Completion, Lookup
 
 _Item = TypeVar("_Item")
 

@@ -27,13 +27,13 @@ from nodes.bank.batch import (
 )
 from nodes.bank.connector import LedgerClient
 from nodes.bank.consent import TokenVerifier
-from nodes.common.batch_queue import BatchQueue, PendingQuery, Result
 from nodes.common.clock import clock
 from nodes.common.failpoints import failpoint, payment_triggers
 from nodes.common.payment_triggers import Mark, PaymentFault, PaymentTriggers
+from nodes.common.scheduling.batch_queue import BatchQueue, PendingQuery, Result
 from nodes.core.ledger import Hold, LedgerChanges
 from nodes.core.models import Contradiction, DecisionMessage, Prepare, Record
-from nodes.core.own_ledger import Call
+from nodes.core.own_ledger.participant import Call
 from nodes.core.validation import validate_prepares
 from nodes.storage import STORE_FAILURES
 from nodes.wire.codec import (

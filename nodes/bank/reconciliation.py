@@ -1,7 +1,7 @@
 """Compares an institution's ledger with the node's accounts, and corrects the ledger after either is restored.
 
 The node's accounts determine the net effect that the node's transfers must have had on each account in the ledger
-(`nodes.core.transfers`). The ledger's list of transfers shows the effect that they actually had. The node is
+(`nodes.core.own_ledger.transfers`). The ledger's list of transfers shows the effect that they actually had. The node is
 authoritative, because the other banks have posted the same decisions, so any difference is corrected with new
 transfers.
 
@@ -31,10 +31,16 @@ from nodes.bank.engine import BankEngine
 from nodes.bank.snapshot import AccountsSnapshot
 from nodes.common.clock import clock
 from nodes.common.files import atomic_write
+from nodes.core.history.records import RECORDS_PAGE
 from nodes.core.ledger import BALANCE_MAX
-from nodes.core.outbox import PAGE, Link, Outbox
-from nodes.core.records import RECORDS_PAGE
-from nodes.core.transfers import add_expected, corrections, is_correction, replaced_customer, subtract_transfers
+from nodes.core.own_ledger.outbox import PAGE, Link, Outbox
+from nodes.core.own_ledger.transfers import (
+    add_expected,
+    corrections,
+    is_correction,
+    replaced_customer,
+    subtract_transfers,
+)
 
 _ACCOUNTS_MAX = 1000
 _CORRECTION_ATTEMPTS = 3

@@ -25,12 +25,12 @@ from nodes.bank_history.dropped import dropped_path, postings_of_entry, write_dr
 from nodes.bank_history.reader import BankHistory
 from nodes.common.errors import ConfigError
 from nodes.common.failpoints import failpoint
-from nodes.core.hash_chain import ChainPage, check_checkpoint
+from nodes.core.history.hash_chain import ChainPage, check_checkpoint
+from nodes.core.history.records import RECORDS_PAGE, is_rebuild_order
+from nodes.core.history.replay import RecoveryError
 from nodes.core.ledger import Entry, LedgerChanges
 from nodes.core.models import Outcome
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import RECORDS_PAGE, is_rebuild_order
-from nodes.core.replay import RecoveryError
 from nodes.storage import Grouping, SqliteDatabase
 from nodes.storage.copy import clone_node
 from nodes.storage.errors import DAMAGE_REMEDY, CorruptDatabase, DatabaseInUse

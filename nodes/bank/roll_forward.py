@@ -8,7 +8,7 @@ replaced by another recovery. The copy can therefore lack only:
     - the decisions on its holds, and
     - the decisions after its newest checkpoint that is still part of the gateway's chain (`complete_until`).
 
-Those decisions pass through the bank's own rules again (`nodes.core.replay`), with their original
+Those decisions pass through the bank's own rules again (`nodes.core.history.replay`), with their original
 times. An account without a committed OPEN receives its opening balance from the registry only if the bank has
 confirmed that the account exists, or has voted for one of its transactions. Any other account is left to the
 gateway, which asks the bank for a vote as usual.
@@ -28,15 +28,15 @@ from msgspec import Struct
 from nodes.bank.batch import BankState, Received, commit, load_state, open_accounts, process_batch
 from nodes.bank_history.reader import BankHistory
 from nodes.common.failpoints import failpoint
-from nodes.core.hash_chain import ChainHead, check_checkpoint
+from nodes.core.history.hash_chain import ChainHead, check_checkpoint
+from nodes.core.history.records import CHAIN_PAGE, RECORDS_PAGE, is_rebuild_order
+from nodes.core.history.replay import RecoveryError, replay
 from nodes.core.kinds import ACCOUNT_OPERATIONS
 from nodes.core.ledger import LedgerChanges
 from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason
-from nodes.core.outbox import detach
+from nodes.core.own_ledger.outbox import detach
 from nodes.core.participant import Participant
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import CHAIN_PAGE, RECORDS_PAGE, is_rebuild_order
-from nodes.core.replay import RecoveryError, replay
 from nodes.core.validation import format_payment_id
 from nodes.storage.copy import pages
 from nodes.storage.interface import BankStore

@@ -11,7 +11,8 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from nodes.core.coordinator import Coordinator
-from nodes.core.hash_chain import ChainHead, PeerCheckpoint
+from nodes.core.history.hash_chain import ChainHead, PeerCheckpoint
+from nodes.core.history.records import CHAIN_PAGE, RECORDS_LOST, last_gateway_recovery
 from nodes.core.models import (
     LOST_MEMO,
     AttemptKey,
@@ -23,7 +24,6 @@ from nodes.core.models import (
     Transaction,
 )
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import CHAIN_PAGE, RECORDS_LOST, last_gateway_recovery
 from nodes.storage.interface import GatewayStore
 
 DECISIONS_PAGE = 500

@@ -9,10 +9,10 @@ from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.bank_history import queries
 from nodes.bank_history.queries import DECISIONS_PAGE, LOOKUPS_PAGE, HistoryPage, HistoryQuery
 from nodes.common.progress import Progress
-from nodes.core.hash_chain import ChainHead, PeerCheckpoint
+from nodes.core.history.hash_chain import ChainHead, PeerCheckpoint
+from nodes.core.history.records import CHAIN_PAGE, RECORDS_PAGE
 from nodes.core.models import AttemptKey, Decision, DecisionMessage
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import CHAIN_PAGE, RECORDS_PAGE
 from nodes.storage.copy import pages
 from nodes.storage.interface import GatewayStore
 

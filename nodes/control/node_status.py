@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, NotRequired, Self, TypedDict
 
-from nodes.common.warning_codes import NodeWarning, WarningCode
 from nodes.control.codes import ReasonCode
+from nodes.telemetry.warning_codes import NodeWarning, WarningCode
 
 
 @dataclass(frozen=True, slots=True)

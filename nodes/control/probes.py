@@ -25,8 +25,8 @@ from interbank.sanitize import escape_unprintable
 from interbank.tls import Tls, TlsFiles, dial
 from interbank.v1 import operator_pb2, operator_pb2_grpc
 from nodes.common.tasks import cancel_all
-from nodes.common.warning_codes import read_warnings
 from nodes.control.client import Message
+from nodes.telemetry.warning_codes import read_warnings
 
 _HTTP_CONNECTION_AGE_MAX_S = 10.0
 """A server that can accept no connection, for example for lack of file descriptors, still serves an open one."""

@@ -23,10 +23,10 @@ from zlib import crc32
 
 from msgspec import msgpack
 
-from nodes.core.enrolment import is_at_other_bank
 from nodes.core.kinds import GATEWAY_ONLY, TRAITS
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Consent, Record, Transaction
 from nodes.core.roles import Scope
+from nodes.core.users.enrolment import is_at_other_bank
 
 _encode = msgpack.Encoder().encode
 

@@ -56,7 +56,7 @@ class Record(Struct, frozen=True, gc=False, omit_defaults=True):
 
     A record cannot be part of a reference cycle, so the garbage collector does not need to track it. Fields that
     have their default value are omitted when a record is encoded. Adding a field therefore leaves existing hashes
-    valid (see `nodes.core.hash_chain`).
+    valid (see `nodes.core.history.hash_chain`).
     """
 
 

@@ -6,10 +6,8 @@ from collections.abc import Callable
 
 from interbank.v1 import operator_pb2 as pb
 from nodes.common.clock import clock
-from nodes.common.outgoing_proxy import Proxy
-from nodes.common.warning_codes import WarningCode, add_warning
 from nodes.core.limits import UserLimits
-from nodes.core.registry import NO_LIMITS
+from nodes.core.users.registry import NO_LIMITS
 from nodes.gateway.auth.api_keys import ApiKeyVerifier
 from nodes.gateway.auth.authenticator import Authenticator
 from nodes.gateway.auth.devices import DeviceTokens
@@ -21,12 +19,14 @@ from nodes.gateway.auth.sessions import SessionStore
 from nodes.gateway.auth.step_up import StepUp
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.queries.payees import PayeeDirectory
 from nodes.gateway.registry.bank_dialer import BankDialer
 from nodes.gateway.registry.limits import ConfiguredLimits
 from nodes.gateway.registry.live import NOT_APPLIED, LiveRegistry
 from nodes.gateway.registry.opening import AccountOpener
+from nodes.gateway.registry.payees import PayeeDirectory
+from nodes.security.outgoing_proxy import Proxy
 from nodes.security.tokens import TokenIssuer
+from nodes.telemetry.warning_codes import WarningCode, add_warning
 
 
 class Access:

@@ -9,7 +9,7 @@ from pydantic import Field
 from interbank import api_keys
 from interbank.deadlines import deadlines
 from interbank.v1 import api_key_pb2 as pb
-from nodes.core.api_keys import LIFETIME_S_MAX
+from nodes.core.users.api_keys import LIFETIME_S_MAX
 from nodes.http_api.caller import CurrentCaller
 from nodes.http_api.openapi import API_KEY_ONLY, CONFLICT, SESSION_ONLY
 from nodes.http_api.schemas import Amount, JsonRoute, Minor, Page, Resource, StrictModel, open_enum

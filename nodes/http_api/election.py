@@ -12,14 +12,14 @@ from contextlib import aclosing, suppress
 
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.common.tasks import first_to_end
-from nodes.common.warning_codes import WarningCode, add_warning
-from nodes.core.lease import LeaseTimer
 from nodes.core.process_names import API
+from nodes.core.replication.lease import LeaseTimer
 from nodes.http_api.webhook_sender import Sender
 from nodes.storage.errors import DatabaseError, LeaseLost
 from nodes.storage.interface import Database, LeasedExecutor
 from nodes.storage.webhooks import WebhookStore
 from nodes.telemetry.logs import EventLog
+from nodes.telemetry.warning_codes import WarningCode, add_warning
 
 _LEASE_DURATION_MS = 3000
 """Twice the default lease of a node. No client waits for this failover, and an unnecessary failover causes

@@ -18,7 +18,6 @@ from interbank.errors import DIFFERS, Rejected
 from interbank.names import PeerKind
 from nodes.common.clock import clock
 from nodes.common.failpoints import enable_failpoints
-from nodes.common.outgoing_proxy import Proxy, proxy_options
 from nodes.common.process import (
     DatabaseOptions,
     database_options,
@@ -38,6 +37,7 @@ from nodes.http_server.confinement import confine
 from nodes.http_server.gateway import Gateway
 from nodes.http_server.problems import EXPECTED_ERRORS, to_problem
 from nodes.http_server.server import WebOptions, WebServer, web_options
+from nodes.security.outgoing_proxy import Proxy, proxy_options
 from nodes.storage import database_at
 from nodes.storage.webhooks import WebhookStore
 

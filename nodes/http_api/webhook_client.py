@@ -25,8 +25,8 @@ from weakref import WeakValueDictionary
 import h11
 import httpx
 
-from nodes.common.outgoing_http import Connection, IdleConnections, InvalidResponse, Routes
-from nodes.common.outgoing_proxy import Proxy
+from nodes.security.outgoing_http import Connection, IdleConnections, InvalidResponse, Routes
+from nodes.security.outgoing_proxy import Proxy
 
 _LOOKUPS_MAX = 512
 _LOOKUPS_PER_USER = 24

@@ -17,8 +17,8 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol, RequestResponseCycle
 
 from interbank.tls import certificate_identity
-from nodes.common.limits import source_of
 from nodes.common.platform import raise_descriptor_limit, set_send_timeout
+from nodes.common.scheduling.rate_limits import source_of
 from nodes.common.tasks import cancel_all
 from nodes.http_server.problems import Problem
 from nodes.http_server.request_log import log_unparsed_request

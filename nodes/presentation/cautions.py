@@ -1,11 +1,11 @@
 """The warnings and the advice that an operator's form shows, and that the form's proposal repeats to the approver.
 
 A form takes its text from here, so that the two operators always read the same words. The warnings about a list
-come from `nodes.core.funding.Batch`.
+come from `nodes.core.closed_loop.batches.Batch`.
 """
 
 from interbank.money import format_money
-from nodes.core.bank_transfers import State
+from nodes.core.closed_loop.bank_transfers import State
 
 WARNING_LABEL = "Warning"
 """The label of a proposal's details that are warnings."""

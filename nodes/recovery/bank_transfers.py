@@ -8,9 +8,9 @@ the real transfers back, and credits none of them twice, because a transfer's ID
 
 from msgspec.structs import replace
 
-from nodes.core.bank_transfers import BankTransfer, State, state_of
+from nodes.core.closed_loop.bank_transfers import BankTransfer, State, state_of
 from nodes.core.models import Decision
-from nodes.gateway.queries.funding import load_outcomes
+from nodes.gateway.services.funding.attempts import load_outcomes
 from nodes.storage.gateway_tables import BANK_TRANSFER, save_bank_transfers
 from nodes.storage.interface import GatewayStore
 

@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.bank.recover import copy_current_ledger
 from nodes.common.platform import fsync_directory
-from nodes.core.hash_chain import genesis_head
+from nodes.core.history.hash_chain import genesis_head
+from nodes.core.history.replay import RecoveryError
 from nodes.core.process_names import GATEWAY
-from nodes.core.replay import RecoveryError
 from nodes.recovery.manifest import Backup
 from nodes.storage import SqliteDatabase
 from nodes.storage.copy import copy_node, read_node

@@ -15,12 +15,12 @@ from datetime import UTC, tzinfo
 from msgspec import Struct, field
 
 from nodes.audit.checkpoint import AuditCheckpoint
-from nodes.core.hash_chain import ChainHead, HashChain, PeerCheckpoint
+from nodes.core.history.hash_chain import ChainHead, HashChain, PeerCheckpoint
+from nodes.core.history.records import LogPosition, Recovery, encode_checkpoints
 from nodes.core.limits import UserLimits
 from nodes.core.models import Outcome
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import LogPosition, Recovery, encode_checkpoints
-from nodes.core.registry import NO_LIMITS, DeclaredUser
+from nodes.core.users.registry import NO_LIMITS, DeclaredUser
 from nodes.core.validation import format_payment_id
 from nodes.recovery.access import end_sessions
 from nodes.recovery.bank_transfers import reopen_bank_transfers

@@ -28,7 +28,7 @@ from nodes.common.files import atomic_write
 from nodes.common.location import MANIFEST
 from nodes.common.platform import fsync, reflink
 from nodes.common.progress import Progress
-from nodes.core.hash_chain import ChainHead, genesis_head
+from nodes.core.history.hash_chain import ChainHead, genesis_head
 from nodes.core.process_names import API, GATEWAY
 from nodes.security.hmac_keys import fingerprint
 

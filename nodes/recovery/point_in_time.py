@@ -1,7 +1,7 @@
 """Builds the gateway's database as it was at an earlier time, for `cluster recover --to`.
 
 The result is a backup from before that time, plus the chained records up to that time from the *latest* database.
-Access then follows the rule in `nodes.core.step_back`, which this module applies to the users and the settings,
+Access then follows the rule in `nodes.core.history.step_back`, which this module applies to the users and the settings,
 and to what no user's record contains: mandates, authorizations and freezes. `TABLE_RULES` says how each table of
 the database goes back.
 
@@ -24,21 +24,29 @@ from interbank.money import format_money
 from interbank.v1.webhook_pb2 import Grant
 from nodes.common.local_time import format_with_offset
 from nodes.common.progress import Progress
-from nodes.core.display_names import DisplayName
-from nodes.core.hash_chain import ChainHead, HashChain
+from nodes.core.history.hash_chain import ChainHead, HashChain
+from nodes.core.history.records import RECORDS_PAGE, LogPosition, RegisteredFile
+from nodes.core.history.replay import RecoveryError
+from nodes.core.history.step_back import Repair, list_repairs, reserve_name, take_settings_back, take_user_back
 from nodes.core.kinds import CUSTOMER_TRANSFERS, FOLLOW_ONS, GATEWAY_ONLY, MANDATE_ENDINGS, STATUS_CHANGES
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, new_gateway_id
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import RECORDS_PAGE, LogPosition, RegisteredFile
-from nodes.core.registry import DeclaredUser, RegistryChange, User, declaration_of, digest_password, lock, stamp
-from nodes.core.replay import RecoveryError
 from nodes.core.roles import Role
 from nodes.core.settlement import Debt
-from nodes.core.step_back import Repair, list_repairs, reserve_name, take_settings_back, take_user_back
-from nodes.core.webhooks import Endpoint
+from nodes.core.users.display_names import DisplayName
+from nodes.core.users.registry import (
+    DeclaredUser,
+    RegistryChange,
+    User,
+    declaration_of,
+    digest_password,
+    lock,
+    stamp,
+)
+from nodes.core.users.webhooks import Endpoint
 from nodes.gateway.batch import begin_epoch
-from nodes.gateway.services.retirement import find_obligations
-from nodes.gateway.services.webhooks import explain_ended_grant
+from nodes.gateway.services.events.webhooks import explain_ended_grant
+from nodes.gateway.services.member_banks.retirement import find_obligations
 from nodes.recovery.access import end_sessions, page_users
 from nodes.recovery.bank_transfers import take_bank_transfers_back
 from nodes.recovery.gateway import (

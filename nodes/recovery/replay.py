@@ -21,9 +21,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from nodes.common.location import LogLocation
-from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint
+from nodes.core.history.hash_chain import ChainHead, ChainPage, PeerCheckpoint
+from nodes.core.history.records import RECORDS_PAGE, LogPosition
 from nodes.core.models import Decision
-from nodes.core.records import RECORDS_PAGE, LogPosition
 from nodes.storage.commit_log import (
     NO_SERIAL,
     Commit,

@@ -24,7 +24,8 @@ from nodes.audit.reconcile import summarize_findings
 from nodes.bank.batch import BankState, commit, load_state
 from nodes.bank_history.dropped import DroppedPosting, postings_of_entry
 from nodes.common.progress import Progress
-from nodes.core.hash_chain import HashChain, PeerCheckpoint
+from nodes.core.history.hash_chain import HashChain, PeerCheckpoint
+from nodes.core.history.records import RECORDS_LOST, BankRecords
 from nodes.core.ledger import Entry, Hold
 from nodes.core.models import (
     UNKNOWN_USER,
@@ -41,7 +42,6 @@ from nodes.core.models import (
 )
 from nodes.core.participant import Participant
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import RECORDS_LOST, BankRecords
 from nodes.core.settlement import Window, Windows
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks.handshake import check_gateway_checkpoint

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from nodes.bank.roll_forward import RolledLedger
 from nodes.bank_history.dropped import DroppedSummary
-from nodes.core.records import LogPosition
+from nodes.core.history.records import LogPosition
 from nodes.recovery.gateway import GatewayRecoveryResult
 from nodes.recovery.point_in_time import StepBack
 from nodes.recovery.survey import Step

@@ -24,13 +24,13 @@ from nodes.audit.remote import NodeClient, download_ledger
 from nodes.bank.roll_forward import RolledLedger, roll_forward
 from nodes.bank_history.dropped import DroppedPosting, dropped_path, postings_of_decision, write_dropped
 from nodes.bank_history.reader import BankHistory
-from nodes.core.hash_chain import ChainHead, ChainPage
+from nodes.core.history.hash_chain import ChainHead, ChainPage
+from nodes.core.history.records import RECORDS_LOST, LogPosition
+from nodes.core.history.replay import RecoveryError
 from nodes.core.ledger import LedgerChanges
 from nodes.core.models import IdempotencyKey, Kind
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import RECORDS_LOST, LogPosition
-from nodes.core.registry import RegistryChange
-from nodes.core.replay import RecoveryError
+from nodes.core.users.registry import RegistryChange
 from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.gateway.banks.readmission import order_rebuild, record_ledger
 from nodes.gateway.logs.commit_log import CommitLog

@@ -15,7 +15,7 @@ recorded may be impossible to complete (`nodes.recovery.rescue`). Memos and the 
 decline that never reached a bank is lost too, so that transaction is attempted again if the client resends it. For
 lost settlement windows, `recover_windows` restores enough to prevent a debt from being settled twice.
 
-`nodes.core.replay` succeeds because the money that a transaction spends arrived through earlier
+`nodes.core.history.replay` succeeds because the money that a transaction spends arrived through earlier
 decisions. Rebuilt decisions must have the same property. Timestamps cannot guarantee it, so `_merge_journals`
 derives the order from the banks' journals. This order also places each original transaction before its
 follow-ons, because a bank does not accept a follow-on until it has posted the original.
@@ -31,6 +31,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from nodes.core.heuristic import infer_transaction
+from nodes.core.history.records import RECORDS_LOST, BankRecords
 from nodes.core.ledger import Entry, Hold, counterparty_bank
 from nodes.core.models import (
     LOST_MEMO,
@@ -45,7 +46,6 @@ from nodes.core.models import (
     Record,
     Transaction,
 )
-from nodes.core.records import RECORDS_LOST, BankRecords
 from nodes.core.settlement import Debt, Window, Windows, window_number
 from nodes.core.totals import Flow, Flows
 

@@ -11,12 +11,12 @@ from msgspec import Struct
 
 from nodes.bank.roll_forward import explain_staleness
 from nodes.bank_history.reader import BankHistory
-from nodes.core.hash_chain import PROOF_FIELDS, ChainHead, PeerCheckpoint, check_checkpoint
+from nodes.core.history.hash_chain import PROOF_FIELDS, ChainHead, PeerCheckpoint, check_checkpoint
+from nodes.core.history.records import LogPosition
+from nodes.core.history.replay import RecoveryError
 from nodes.core.ledger import Hold
 from nodes.core.models import AttemptKey
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import LogPosition
-from nodes.core.replay import RecoveryError
 from nodes.core.validation import format_payment_id
 from nodes.gateway.banks.handshake import check_gateway_checkpoint, has_committed
 from nodes.gateway.banks.head_proofs import HeadProofs

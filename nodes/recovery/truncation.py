@@ -1,6 +1,6 @@
 """Records that a recovery may have lost outcomes, so that every webhook endpoint is told of it."""
 
-from nodes.core.webhooks import Truncation
+from nodes.core.users.webhooks import Truncation
 from nodes.storage.gateway_tables import save_truncations
 from nodes.storage.interface import GatewayStore
 

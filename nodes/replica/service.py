@@ -21,7 +21,7 @@ from interbank.names import PeerKind
 from interbank.v1 import replica_pb2 as pb
 from interbank.v1 import replica_pb2_grpc
 from interbank.v1.payment_pb2 import PayRequest
-from nodes.common.batch_queue import BatchQueue
+from nodes.common.scheduling.batch_queue import BatchQueue
 from nodes.common.tasks import cancel_all
 from nodes.core.models import Transaction
 from nodes.replica.router import idempotency_of

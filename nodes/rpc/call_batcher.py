@@ -10,8 +10,8 @@ import grpc
 from interbank.connection import REQUEST_BYTES_MAX
 from interbank.v1 import replica_pb2 as pb
 from interbank.v1 import replica_pb2_grpc
-from nodes.common.batch_queue import BatchQueue
-from nodes.common.commit_delay import CommitDelay
+from nodes.common.scheduling.batch_queue import BatchQueue
+from nodes.common.scheduling.commit_delay import CommitDelay
 
 PAY = "/interbank.v1.PaymentService/Pay"
 _CALL_BYTES_MAX = 8 * 1024

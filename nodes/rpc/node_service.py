@@ -16,11 +16,11 @@ from interbank.v1 import operator_pb2 as pb
 from interbank.v1 import operator_pb2_grpc
 from nodes.common.clock import clock
 from nodes.common.file_watch import FileWatch
-from nodes.common.warning_codes import WarningCode, add_warning
 from nodes.rpc.context import Context
 from nodes.rpc.server import NodeServer
 from nodes.security.tls import diagnose_certificate
 from nodes.telemetry.log_file import log_errors
+from nodes.telemetry.warning_codes import WarningCode, add_warning
 
 _REJECTIONS_MAX = 100
 _CALLERS_MAX = 100

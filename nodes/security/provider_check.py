@@ -9,9 +9,9 @@ from http import HTTPStatus
 from typing import NamedTuple
 
 from nodes.common.clock import clock
-from nodes.common.outgoing_proxy import Proxy
-from nodes.core.providers import FreshLogin, Provider
+from nodes.core.users.providers import FreshLogin, Provider
 from nodes.security.id_tokens import ALGORITHMS, CLOCK_SKEW_S, has_usable_key
+from nodes.security.outgoing_proxy import Proxy
 from nodes.security.provider_client import (
     SECRET_METHODS,
     TIMEOUT_S,

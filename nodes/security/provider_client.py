@@ -21,9 +21,9 @@ from urllib.parse import quote, urlencode
 import httpx
 from msgspec import Struct, json
 
-from nodes.common.outgoing_http import InvalidResponse, Routes, send
-from nodes.common.outgoing_proxy import Proxy, ProxyError
-from nodes.core.providers import Provider, is_endpoint, is_url
+from nodes.core.users.providers import Provider, is_endpoint, is_url
+from nodes.security.outgoing_http import InvalidResponse, Routes, send
+from nodes.security.outgoing_proxy import Proxy, ProxyError
 
 _Value = TypeVar("_Value")
 

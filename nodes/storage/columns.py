@@ -23,7 +23,7 @@ from typing import Any, Generic, TypeVar, get_args
 from msgspec import DecodeError, Struct, json
 from msgspec.structs import FieldInfo, fields
 
-from nodes.core.hash_chain import PeerCheckpoint
+from nodes.core.history.hash_chain import PeerCheckpoint
 from nodes.core.ledger import Account, Entry
 from nodes.core.models import IdempotencyKey, Transaction
 

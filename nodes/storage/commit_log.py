@@ -49,10 +49,10 @@ from nodes.common.files import open_regular
 from nodes.common.location import LogLocation
 from nodes.common.platform import fsync, fsync_directory
 from nodes.common.progress import Progress
-from nodes.core.hash_chain import ChainHead, ChainPage, genesis_head
+from nodes.core.history.hash_chain import ChainHead, ChainPage, genesis_head
+from nodes.core.history.records import LogPosition
 from nodes.core.models import Decision
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import LogPosition
 from nodes.storage.gateway_changes import RowChange
 from nodes.storage.gateway_tables import with_types
 from nodes.telemetry import archives

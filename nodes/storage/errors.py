@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from nodes.common.errors import ConfigError, RecoveryNeeded, TransientError
-from nodes.core.hash_chain import ChainHead
+from nodes.core.history.hash_chain import ChainHead
 
 DAMAGE_REMEDY = (
     "run `cluster recover BANK` for a bank, or else `cluster recover` (in a deployment,"

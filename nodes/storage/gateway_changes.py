@@ -3,10 +3,10 @@
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from nodes.core.hash_chain import ChainPage
 from nodes.core.heuristic import Resolution
+from nodes.core.history.hash_chain import ChainPage
+from nodes.core.history.records import Recovery, RegisteredFile
 from nodes.core.models import Contradiction, Decision, Record
-from nodes.core.records import Recovery, RegisteredFile
 from nodes.core.settlement import Window
 from nodes.core.totals import Totals
 from nodes.storage.registry_tables import RegistryWrites
@@ -18,7 +18,7 @@ class Session(Record, frozen=True):
     token_id: str
     user: str
     credential_digest: str
-    """The digest of the `nodes.core.registry.User` credentials. The session ends if the user's digest changes."""
+    """The digest of the `nodes.core.users.registry.User` credentials. The session ends if the user's digest changes."""
     certificate: str
     """The identity of the client certificate, such as ``client/shell``."""
     thumbprint: str
@@ -38,7 +38,7 @@ class SessionChanges(Record, frozen=True):
 
 
 class ProposalRow(Record, frozen=True):
-    """An encrypted proposal (`nodes.gateway.auth.proposal_store`)."""
+    """An encrypted proposal (`nodes.gateway.services.proposals.store`)."""
 
     id: str
     sealed: bytes

@@ -11,7 +11,7 @@ from pathlib import Path
 from msgspec import DecodeError, Struct, json
 
 from nodes.common.platform import fsync_directory
-from nodes.core.records import LogPosition
+from nodes.core.history.records import LogPosition
 from nodes.storage.commit_log import NO_SERIAL, list_timelines, read_starts
 from nodes.telemetry import archives
 

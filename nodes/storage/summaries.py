@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from msgspec import json
 
-from nodes.core.records import RECORDS_PAGE, SummaryPage
+from nodes.core.history.records import RECORDS_PAGE, SummaryPage
 from nodes.core.totals import Totals
 from nodes.storage.gateway_rows import READ_TOTALS, totals_from_rows
 from nodes.storage.registry_tables import Query

@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 from msgspec import json
 
+from nodes.core.history.records import GatewayRecords, SummaryPage
 from nodes.core.models import Decision, Outcome
-from nodes.core.records import GatewayRecords, SummaryPage
 from nodes.core.totals import Totals
 from nodes.storage.sqlite.grouping import Grouping
 from nodes.storage.summaries import digest_totals

@@ -5,13 +5,13 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from operator import attrgetter
 
-from nodes.core.hash_chain import ChainHead, EntryContent, PeerCheckpoint, check_entry
 from nodes.core.heuristic import Resolution
+from nodes.core.history.hash_chain import ChainHead, EntryContent, PeerCheckpoint, check_entry
+from nodes.core.history.records import Recovery
 from nodes.core.ledger import Account, Entry, Hold, JournalSums, post_to
 from nodes.core.models import Decision, Kind
-from nodes.core.records import Recovery
-from nodes.core.registry import RegistryChange
 from nodes.core.settlement import Window
+from nodes.core.users.registry import RegistryChange
 from nodes.storage.errors import TamperDetected
 from nodes.storage.interface import GatewayStore, Store
 

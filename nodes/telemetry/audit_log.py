@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from nodes.common.clock import clock
-from nodes.common.limits import LeakyBuckets, source_of
+from nodes.common.scheduling.rate_limits import LeakyBuckets, source_of
 from nodes.telemetry import archives
 from nodes.telemetry.log_file import LogFile
 from nodes.telemetry.logs import format_time, truncate

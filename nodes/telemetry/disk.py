@@ -13,8 +13,8 @@ from pathlib import Path
 
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.common.polling import until_tick_s
-from nodes.common.warning_codes import WarningCode, add_warning
 from nodes.telemetry.logs import EventLog
+from nodes.telemetry.warning_codes import WarningCode, add_warning
 
 _MIB = 1024 * 1024
 _RESERVE_MAX_BYTES = 128 * _MIB

@@ -16,7 +16,8 @@ from msgspec.structs import replace
 
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import checkout_pb2, payment_pb2
-from nodes.core.hash_chain import HASH_BYTES, ChainHead
+from nodes.core.history.hash_chain import HASH_BYTES, ChainHead
+from nodes.core.history.records import REBUILD_ORDERED
 from nodes.core.ledger import Entry, Hold
 from nodes.core.models import (
     AttemptKey,
@@ -35,7 +36,6 @@ from nodes.core.models import (
     Vote,
     VoteKind,
 )
-from nodes.core.records import REBUILD_ORDERED
 from nodes.core.settlement import Clearing
 from nodes.core.validation import EPOCH_MAX, ProtocolError, validate_keys
 

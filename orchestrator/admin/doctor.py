@@ -24,28 +24,28 @@ from nodes.common.errors import CommandError, ConfigError
 from nodes.common.hung_disk import within_timeout
 from nodes.common.lock import LockHeld, file_lock, is_held
 from nodes.common.platform import LANDLOCK_SIGNALS_VERSION, landlock_version
-from nodes.common.warning_codes import WarningCode
 from nodes.control.client import Nodes, SupervisorTimeout
 from nodes.core.process_names import CONSOLE, GATEWAY
-from nodes.core.providers import VERIFIABLE_CLAIMS, FreshLogin, Provider
 from nodes.core.roles import Role
-from nodes.presentation.status import find_warnings, format_age, is_down, is_gateway_serving, list_warnings
+from nodes.core.users.providers import VERIFIABLE_CLAIMS, FreshLogin, Provider
+from nodes.health.status import find_warnings, format_age, is_down, is_gateway_serving, list_warnings
 from nodes.security.provider_check import Finding, check_provider
 from nodes.storage.commit_log import list_set_aside
 from nodes.storage.errors import DatabaseError
-from orchestrator.admin import demo_passwords
-from orchestrator.admin.audit import find_unlisted_running, find_unlisted_stopped
+from nodes.telemetry.warning_codes import WarningCode
 from orchestrator.admin.client import load_operator_tls
-from orchestrator.admin.disk_forecast import forecast_disks
-from orchestrator.admin.disk_space import check_disk_space
-from orchestrator.admin.disks import explain_misplaced_backups, is_beside_databases, read_backup_place
-from orchestrator.admin.drift import check_applied_settings, check_drift
-from orchestrator.admin.logins import check_member_passkeys, list_redirect_uris, probe_provider
-from orchestrator.admin.providers import declare_provider
-from orchestrator.admin.public_urls import check_public_urls
-from orchestrator.admin.recovery_risks import check_copies
-from orchestrator.admin.status import describe_nodes, exit_code, summarize
-from orchestrator.admin.users import has_served, is_running, list_users
+from orchestrator.admin.money.audit import find_unlisted_running, find_unlisted_stopped
+from orchestrator.admin.monitoring.drift import check_applied_settings, check_drift
+from orchestrator.admin.monitoring.logins import check_member_passkeys, list_redirect_uris, probe_provider
+from orchestrator.admin.monitoring.public_urls import check_public_urls
+from orchestrator.admin.monitoring.status import describe_nodes, exit_code, summarize
+from orchestrator.admin.registry import demo_passwords
+from orchestrator.admin.registry.providers import declare_provider
+from orchestrator.admin.registry.users import has_served, is_running, list_users
+from orchestrator.admin.storage.disk_forecast import forecast_disks
+from orchestrator.admin.storage.disk_space import check_disk_space
+from orchestrator.admin.storage.disks import explain_misplaced_backups, is_beside_databases, read_backup_place
+from orchestrator.admin.storage.recovery_risks import check_copies
 from orchestrator.config.alert_urls import explain_silence
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.passkey_hosts import check_passkey_hosts
@@ -59,8 +59,8 @@ from orchestrator.output.formats import format_size
 from orchestrator.pki.certificates import RENEWAL_WINDOW, list_certificates
 from orchestrator.pki.hmac_keys import explain_lost_key, read_hmac_key
 from orchestrator.pki.key_file import unsaved_keys_warning
-from orchestrator.supervisor import preflight
-from orchestrator.supervisor.backup_monitor import check_newest_backup, find_newest_backup
+from orchestrator.supervisor.jobs.backup_monitor import check_newest_backup, find_newest_backup
+from orchestrator.supervisor.lifecycle import preflight
 from orchestrator.supervisor.postmaster import find_programs
 
 DISK_FULL = 16 * 1024**2

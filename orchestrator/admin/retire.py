@@ -17,7 +17,7 @@ from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.common.lock import cluster_lock
 from nodes.control.client import SupervisorNotRunning, require_nodes, send_command
-from orchestrator.admin.certificates import deliver_revocations, survey
+from orchestrator.admin.certificates.renewal import deliver_revocations, survey
 from orchestrator.admin.client import connect_bank, connect_gateway
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.topology import ClusterConfig

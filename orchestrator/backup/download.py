@@ -17,7 +17,7 @@ from nodes.common.location import MANIFEST
 from nodes.recovery.manifest import Backup
 from nodes.recovery.options import RecoveryOptions
 from nodes.recovery.roll_forward import RecoveryOrder
-from orchestrator.admin.disks import list_backup_directories
+from orchestrator.admin.storage.disks import list_backup_directories
 from orchestrator.backup.keys import Keys, find_keys
 from orchestrator.backup.restic import Restic
 from orchestrator.backup.salvage import Salvage
@@ -33,7 +33,7 @@ from orchestrator.config.paths import (
 )
 from orchestrator.pki.key_file import RELATIVE
 from orchestrator.pki.offsite_keys import REPOSITORY, read_address
-from orchestrator.supervisor.shipments import read_shipments, write_shipments
+from orchestrator.supervisor.jobs.shipments import read_shipments, write_shipments
 
 
 def needs_download(folder: ClusterFolder, keys: Keys, options: RecoveryOptions) -> bool:

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from nodes.common.location import LogLocation
+from nodes.core.history.records import LogPosition
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import LogPosition
 from nodes.recovery.manifest import Backup
 from nodes.recovery.replay import Heads, TrustedLog, examine_logs
 from nodes.storage.commit_log import LogFault

@@ -17,7 +17,7 @@ from nodes.recovery.survey import State, Step
 from nodes.storage import SqliteDatabase
 from nodes.storage.copy import pages
 from nodes.storage.interface import Database
-from orchestrator.admin.audit import read_receipts
+from orchestrator.admin.money.audit import read_receipts
 
 
 def recover_outbox(path: Path, backups: Sequence[Backup], order: RecoveryOrder) -> Step:

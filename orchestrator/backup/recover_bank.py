@@ -24,13 +24,13 @@ from nodes.recovery.options import RecoveryOptions
 from nodes.storage import database_at
 from nodes.storage.errors import CorruptDatabase
 from orchestrator.admin.client import AdminClient, connect_gateway, query_banks
-from orchestrator.admin.disks import list_backup_directories
+from orchestrator.admin.storage.disks import list_backup_directories
 from orchestrator.backup.keys import find_keys
 from orchestrator.backup.moving import find_former_files, mark_database, retire_file
 from orchestrator.config.field_types import SUPERVISED
 from orchestrator.config.topology import ClusterConfig
-from orchestrator.supervisor.maintenance import KeepStopped, bank_stopped, wait_for_bank
-from orchestrator.supervisor.planner import node_command
+from orchestrator.supervisor.lifecycle.maintenance import KeepStopped, bank_stopped, wait_for_bank
+from orchestrator.supervisor.lifecycle.planner import node_command
 from orchestrator.supervisor.process import Lifeline, child_environment
 
 _STDERR_FD = 2

@@ -20,11 +20,11 @@ from nodes.common.local_time import set_zone
 from nodes.common.location import MANIFEST, Location, LogLocation
 from nodes.common.lock import cluster_lock, is_held
 from nodes.control.codes import EventCode
+from nodes.core.history.replay import RecoveryError
 from nodes.core.limits import UserLimits
 from nodes.core.process_names import GATEWAY
-from nodes.core.providers import STAFF
-from nodes.core.registry import DeclaredUser, RegistryChange
-from nodes.core.replay import RecoveryError
+from nodes.core.users.providers import STAFF
+from nodes.core.users.registry import DeclaredUser, RegistryChange
 from nodes.recovery.manifest import OUTBOX, Backup
 from nodes.recovery.options import RecoveryOptions
 from nodes.recovery.point_in_time import NoEarlierBackup
@@ -34,7 +34,7 @@ from nodes.recovery.roll_forward import RecoveryOrder, recover_databases
 from nodes.storage import STORE_FAILURES, database_at
 from nodes.storage.commit_log import LogDamaged
 from orchestrator.admin.client import connect_bank
-from orchestrator.admin.disks import add_backup_directory, list_backup_directories
+from orchestrator.admin.storage.disks import add_backup_directory, list_backup_directories
 from orchestrator.backup.configuration import Filled, fill_directory
 from orchestrator.backup.download import download, download_apart, download_earlier, needs_download
 from orchestrator.backup.keys import Keys, find_keys, find_lost_revocations
@@ -45,9 +45,9 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_users
 from orchestrator.output.errors import sigterm_as_ctrl_c
-from orchestrator.supervisor import postgres
-from orchestrator.supervisor.preflight import refuse_foreign_commit_logs
-from orchestrator.supervisor.shipments import note_recovery
+from orchestrator.supervisor.jobs.shipments import note_recovery
+from orchestrator.supervisor.lifecycle import postgres
+from orchestrator.supervisor.lifecycle.preflight import refuse_foreign_commit_logs
 
 
 @contextmanager

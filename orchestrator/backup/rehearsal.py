@@ -21,9 +21,9 @@ from nodes.recovery.manifest import Backup, Problem, find_backups
 from nodes.recovery.options import RecoveryOptions
 from nodes.recovery.replay import Heads
 from nodes.recovery.result import RecoveryResult
-from orchestrator.admin.disk_forecast import estimate_rehearsal_factor
-from orchestrator.admin.disks import list_backup_directories
 from orchestrator.admin.doctor import DISK_FULL
+from orchestrator.admin.storage.disk_forecast import estimate_rehearsal_factor
+from orchestrator.admin.storage.disks import list_backup_directories
 from orchestrator.backup.download import fetch_newest
 from orchestrator.backup.keys import find_keys
 from orchestrator.backup.log_gap import explain_gap, locate_logs
@@ -35,8 +35,8 @@ from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import COMMIT_LOG, ClusterFolder
 from orchestrator.output.formats import format_size
 from orchestrator.pki.hmac_keys import require_backup_key
-from orchestrator.supervisor.checks import describe_failed_rehearsal, write_result
-from orchestrator.supervisor.shipments import read_shipments
+from orchestrator.supervisor.jobs.checks import describe_failed_rehearsal, write_result
+from orchestrator.supervisor.jobs.shipments import read_shipments
 
 _LOCK_TIMEOUT_S = 60.0
 

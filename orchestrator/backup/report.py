@@ -6,7 +6,7 @@ from itertools import islice
 
 from interbank.money import format_money
 from nodes.bank_history.dropped import DroppedSummary
-from nodes.core.step_back import Repair
+from nodes.core.history.step_back import Repair
 from nodes.recovery.gateway import GatewayRecoveryResult
 from nodes.recovery.manifest import OUTBOX
 from nodes.recovery.point_in_time import StepBack, format_time

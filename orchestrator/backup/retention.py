@@ -22,16 +22,16 @@ from msgspec import Struct
 
 from nodes.common.errors import CommandError
 from nodes.common.hung_disk import within_timeout
+from nodes.core.history.records import LogPosition
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import LogPosition
 from nodes.recovery.manifest import Backup, Problem, find_backups, open_backup
 from nodes.storage.commit_log import list_timelines
 from nodes.storage.commit_log_files import LogFiles
 from nodes.storage.commit_log_process import ProcessCaller
 from nodes.storage.log_retention import Horizon
-from orchestrator.admin.backup_history import BackupSummary, read_backup_history, remember_backup
-from orchestrator.admin.disks import find_missing_mount
-from orchestrator.admin.users import is_running
+from orchestrator.admin.registry.users import is_running
+from orchestrator.admin.storage.backup_history import BackupSummary, read_backup_history, remember_backup
+from orchestrator.admin.storage.disks import find_missing_mount
 from orchestrator.backup.destination import discard
 from orchestrator.backup.ship import list_shipped_backups
 from orchestrator.config.paths import BACKUP_NAME_PATTERN, ClusterFolder
@@ -39,7 +39,7 @@ from orchestrator.config.schema import KEEP_DEFAULT, KEEP_WHEN_SHIPPED
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.output.formats import format_size, pluralize
 from orchestrator.pki.hmac_keys import read_hmac_key, require_backup_key
-from orchestrator.supervisor.preflight import own_commit_logs
+from orchestrator.supervisor.lifecycle.preflight import own_commit_logs
 
 _POSSIBLY_NEEDED = Problem.DAMAGED, Problem.WRONG_KEY, Problem.NEWER_RELEASE
 _Logs = Mapping[Path, tuple[ProcessCaller, LogPosition]]

@@ -30,7 +30,7 @@ from nodes.core.process_names import GATEWAY
 from nodes.recovery.manifest import Backup, find_backups
 from nodes.recovery.replay import Heads
 from nodes.storage.commit_log import list_timelines
-from orchestrator.admin.recovery_risks import explain_unknown_address, list_recovery_risks
+from orchestrator.admin.storage.recovery_risks import explain_unknown_address, list_recovery_risks
 from orchestrator.backup.log_gap import explain_gap, locate_logs
 from orchestrator.backup.restic import (
     BACKUP,
@@ -50,7 +50,7 @@ from orchestrator.config.topology import ClusterConfig
 from orchestrator.pki.hmac_keys import read_hmac_key, require_backup_key
 from orchestrator.pki.key_file import unsaved_keys_warning
 from orchestrator.pki.offsite_keys import ensure_offsite_keys
-from orchestrator.supervisor.shipments import ShipmentRecord, read_shipments, write_shipments
+from orchestrator.supervisor.jobs.shipments import ShipmentRecord, read_shipments, write_shipments
 
 _HOST_PREFIX = "cluster-dir-"
 _HEARTBEAT_S = 300.0

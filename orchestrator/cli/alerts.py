@@ -28,7 +28,7 @@ def send_test(*, output: str, folder: ClusterFolder) -> None:
     """
     import asyncio
 
-    from orchestrator.admin.drift import check_changed_settings
+    from orchestrator.admin.monitoring.drift import check_changed_settings
     from orchestrator.config.alert_urls import explain_silence, read_alert_urls
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.supervisor.alerts import deliver, locate

@@ -14,7 +14,7 @@ from orchestrator.output.errors import OUTCOME_UNKNOWN
 
 if TYPE_CHECKING:
     from interbank.v1.admin_pb2 import AppliedChange
-    from orchestrator.admin.apply import Applied
+    from orchestrator.admin.registry.apply import Applied
 
 _CHANGES_SHOWN = 50
 _START_TIMEOUT_S = 30.0
@@ -77,9 +77,9 @@ def apply(
     """
     from interbank import OutcomeUnknown, TlsError, Unavailable
     from interbank.errors import SnapshotExpired
-    from orchestrator.admin.apply import Confirm, apply_declarations, wait_for_gateway
-    from orchestrator.admin.drift import check_changed_settings
-    from orchestrator.admin.users import is_running
+    from orchestrator.admin.monitoring.drift import check_changed_settings
+    from orchestrator.admin.registry.apply import Confirm, apply_declarations, wait_for_gateway
+    from orchestrator.admin.registry.users import is_running
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.deploy.first_start import apply_first_start
 
@@ -133,8 +133,8 @@ def _ask(plan: "Applied") -> None:
 
 def _resume_rejected_start(folder: ClusterFolder) -> None:
     """Let the supervisor finish a start that the earlier contents of the files have blocked."""
-    from nodes.common.warning_codes import WarningCode
     from nodes.control.client import SupervisorNotRunning, fetch_nodes, send_command
+    from nodes.telemetry.warning_codes import WarningCode
 
     with suppress(SupervisorNotRunning):
         if any(node.has_warning(WarningCode.APPLY_REJECTED) for node in fetch_nodes(folder.control_socket)):

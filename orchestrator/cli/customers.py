@@ -9,7 +9,7 @@ import click
 from interbank.names import is_address_list, normalize_bank, normalize_user
 from interbank.spreadsheets import Header
 from nodes.common.errors import CommandError
-from nodes.core.providers import DEFAULT_CLAIM, IDENTIFIER_RULE, is_identifier
+from nodes.core.users.providers import DEFAULT_CLAIM, IDENTIFIER_RULE, is_identifier
 from orchestrator.cli.options import (
     Group,
     adopt_deadlines,
@@ -22,7 +22,7 @@ from orchestrator.output.console import print_result, render_table
 
 if TYPE_CHECKING:
     from interbank.v1.customer_pb2 import Customer
-    from orchestrator.admin.customers import CustomerClient
+    from orchestrator.admin.registry.customers import CustomerClient
 
 _encoding_option = click.option(
     "--encoding",
@@ -226,7 +226,7 @@ def customer_remove(*, name: str, reason: str, output: str, **options: Any) -> N
 
 
 def _connect(*, folder: Path, bank: str | None, gateway: str | None) -> "CustomerClient":
-    from orchestrator.admin.customers import CustomerClient, load_bank_tls
+    from orchestrator.admin.registry.customers import CustomerClient, load_bank_tls
     from orchestrator.config.cluster_yaml import load_config
 
     paths = ClusterFolder(folder.absolute())
@@ -243,8 +243,8 @@ def _read_customers(
     file: Path, columns: list[str], encoding: str, ignored: Collection[str], optional: Sequence[str] = ()
 ) -> dict[int, dict[str, str]]:
     """Map each line number to its name and subjects, by column. All are checked before any is sent."""
-    from nodes.common.csv_files import IGNORE_ADVICE, read_csv, refuse_rounded_number
-    from nodes.core.display_names import parse_display_name
+    from nodes.core.users.display_names import parse_display_name
+    from nodes.spreadsheets.csv_files import IGNORE_ADVICE, read_csv, refuse_rounded_number
 
     separator, rows = read_csv(file, encoding)
     line, titles = rows[0] if rows else (1, [])

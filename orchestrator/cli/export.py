@@ -173,7 +173,7 @@ def host(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster export host && sudo cp host/payments.service /etc/systemd/system
     """
-    from orchestrator.admin.drift import check_changed_settings
+    from orchestrator.admin.monitoring.drift import check_changed_settings
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.deploy.host import export_host
 
@@ -219,7 +219,7 @@ def operator(*, target: Path | None, with_ca_key: bool, output: str, folder: Clu
 
 
 def _load_exportable(folder: ClusterFolder, *, ships_users: bool = False) -> "ClusterConfig":
-    from orchestrator.admin.demo_passwords import require_safeguards
+    from orchestrator.admin.registry.demo_passwords import require_safeguards
     from orchestrator.config.cluster_yaml import load_config
 
     config = load_config(folder.config)

@@ -353,7 +353,7 @@ output_option = click.option(
 
 
 def _parse_display_name(text: str) -> str:
-    from nodes.core.display_names import parse_display_name
+    from nodes.core.users.display_names import parse_display_name
 
     return parse_display_name(text)
 

@@ -10,8 +10,8 @@ import click
 
 from nodes.recovery.in_place import Surroundings, read_gateway_options, recover_gateway
 from orchestrator.admin.client import AdminClient
+from orchestrator.cli.backups.recover import print_recovery, read_options, recovery_options, to_option
 from orchestrator.cli.main import main
-from orchestrator.cli.recover import print_recovery, read_options, recovery_options, to_option
 from orchestrator.output.errors import sigterm_as_ctrl_c
 
 _DIRECTORY = click.Path(path_type=Path, exists=True, file_okay=False)

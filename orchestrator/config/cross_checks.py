@@ -14,8 +14,8 @@ from interbank.names import (
     fold_user,
     split_address,
 )
-from nodes.core.passkeys import passkey_host
 from nodes.core.process_names import API, CONSOLE, GATEWAY, LEDGER, POSTGRES
+from nodes.core.users.passkeys import passkey_host
 from orchestrator.config.field_types import (
     SUPERVISED,
 )

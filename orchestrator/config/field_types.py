@@ -29,7 +29,7 @@ from interbank.names import (
 )
 from nodes.common.location import parse_postgres_url
 from nodes.core.process_names import API, CONSOLE, CUSTOMER_CONSOLE
-from nodes.core.providers import (
+from nodes.core.users.providers import (
     DISCOVERY_RULE,
     is_endpoint,
 )

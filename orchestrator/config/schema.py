@@ -23,11 +23,11 @@ from interbank.names import (
     parse_time_zone,
     split_address,
 )
-from nodes.common.outgoing_proxy import parse_proxy_url
 from nodes.core.clocks import IDLE_TIMEOUT_DEFAULT_S, MAX_OFFSET_DEFAULT_S
-from nodes.core.passkeys import passkey_host
+from nodes.core.closed_loop.top_up import HOLDER_MAX, TEXT_MAX, normalize_line
 from nodes.core.process_names import CONSOLE
-from nodes.core.providers import (
+from nodes.core.users.passkeys import passkey_host
+from nodes.core.users.providers import (
     DEFAULT_CLAIM,
     IDENTIFIER_RULE,
     ISSUER_RULE,
@@ -36,7 +36,7 @@ from nodes.core.providers import (
     is_issuer,
     is_scope,
 )
-from nodes.core.top_up import HOLDER_MAX, TEXT_MAX, normalize_line
+from nodes.security.outgoing_proxy import parse_proxy_url
 from orchestrator.config.field_types import (
     LOOPBACK_HOST,
     Address,

@@ -14,9 +14,9 @@ from interbank.names import (
 )
 from nodes.common.errors import CommandError
 from nodes.common.location import Location, LogLocation, PostgresLocation
-from nodes.common.outgoing_proxy import Proxy
 from nodes.core.process_names import API, CONSOLE, CUSTOMER_CONSOLE, GATEWAY, POSTGRES
-from nodes.core.providers import STAFF
+from nodes.core.users.providers import STAFF
+from nodes.security.outgoing_proxy import Proxy
 from orchestrator.config import offsite_address
 from orchestrator.config.field_types import (
     LOOPBACK_HOST,

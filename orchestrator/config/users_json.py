@@ -1,6 +1,6 @@
 """The schema and validation of users.json: every user's role, password hash, opening balances and limits.
 
-The file is only an input to the gateway's registry (`nodes.core.user_plan`)::
+The file is only an input to the gateway's registry (`nodes.core.users.user_plan`)::
 
     {"users": [{"name": "alice", "role": "customer",
                 "password_hash": "$argon2id$v=19$m=19456,t=2,p=1$<salt>$<hash>",
@@ -27,9 +27,9 @@ from interbank.names import USER_NAME_RULE, fold_user, is_user_name, normalize_b
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError, ConfigIssue
 from nodes.core.limits import UserLimits
-from nodes.core.merchants import parse_merchant, validate_merchant_name, validate_origin
-from nodes.core.registry import DeclaredUser, Merchant
 from nodes.core.roles import Role
+from nodes.core.users.merchants import parse_merchant, validate_merchant_name, validate_origin
+from nodes.core.users.registry import DeclaredUser, Merchant
 from nodes.security.passwords import validate_password_hash
 
 _Value = TypeVar("_Value")

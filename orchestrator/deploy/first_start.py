@@ -15,10 +15,10 @@ from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.common.location import MANIFEST
 from nodes.common.waiting import backoff_s
-from nodes.common.warning_codes import WarningCode
 from nodes.core.process_names import GATEWAY
-from orchestrator.admin.apply import Applied, apply_declarations
+from nodes.telemetry.warning_codes import WarningCode
 from orchestrator.admin.client import connect_member
+from orchestrator.admin.registry.apply import Applied, apply_declarations
 from orchestrator.config.topology import ClusterConfig
 
 _MARKER = ".applied"

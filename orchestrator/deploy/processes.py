@@ -33,8 +33,8 @@ from orchestrator.deploy.dashboard import dashboard
 from orchestrator.deploy.remote_host import require_private
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.hmac_keys import require_hmac_key
-from orchestrator.supervisor.planner import node_command
-from orchestrator.supervisor.up import refresh
+from orchestrator.supervisor.lifecycle.planner import node_command
+from orchestrator.supervisor.lifecycle.up import refresh
 
 Files = dict[str, bytes]
 """The content of each exported file, by its relative path."""

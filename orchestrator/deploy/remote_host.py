@@ -22,7 +22,7 @@ from orchestrator.pki.certificates import diagnose_leaf, list_leaves
 from orchestrator.pki.hmac_keys import require_backup_key, require_hmac_key
 from orchestrator.pki.issued_keys import copy_record
 from orchestrator.pki.x509 import certificate_pem, load_pair
-from orchestrator.supervisor.planner import node_command
+from orchestrator.supervisor.lifecycle.planner import node_command
 
 
 def export_bank(config: ClusterConfig, name: str, target: Path) -> Path:

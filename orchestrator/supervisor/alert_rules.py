@@ -13,8 +13,8 @@ All times are durations, so neither a change of the clock nor a restart can begi
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from nodes.common.warning_codes import WarningCode
-from nodes.presentation.status import IN_DOUBT, NOT_SERVING, UNBALANCED, Problem
+from nodes.health.status import IN_DOUBT, NOT_SERVING, UNBALANCED, Problem
+from nodes.telemetry.warning_codes import WarningCode
 
 START_FAILED = Problem("supervisor", "start_failed")
 STATUS_UNKNOWN = Problem("supervisor", "status_unknown")

@@ -23,11 +23,11 @@ from zoneinfo import ZoneInfo
 from nodes.common.files import atomic_write
 from nodes.common.lock import is_held
 from nodes.common.polling import until_tick_s
-from nodes.common.warning_codes import NodeWarning, WarningCode
 from nodes.control.client import Nodes
 from nodes.control.codes import EventCode
 from nodes.control.node_status import NodeStatus
-from nodes.presentation.status import Problem, find_problems, gateway_counters
+from nodes.health.status import Problem, find_problems, gateway_counters
+from nodes.telemetry.warning_codes import NodeWarning, WarningCode
 from orchestrator.config.alert_urls import AlertUrl, AlertUrls, read_alert_urls
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.supervisor.alert_rules import (

@@ -1,4 +1,4 @@
-"""Runs the inspector (`orchestrator.admin.inspector`), and adds its warnings to the status.
+"""Runs the inspector (`orchestrator.admin.monitoring.inspector`), and adds its warnings to the status.
 
 The inspector makes the checks that need cluster.yaml, the network or a disk, so none of them can delay the daemon.
 """
@@ -9,9 +9,9 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from nodes.common.polling import until_tick_s
-from nodes.common.warning_codes import NodeWarning, WarningCode
 from nodes.control.client import Message
 from nodes.control.node_status import NodeStatus
+from nodes.telemetry.warning_codes import NodeWarning, WarningCode
 from orchestrator.supervisor.events import RecordEvent
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.process import HelperProcess, trim_output

@@ -21,11 +21,11 @@ from nodes.common.errors import CommandError
 from nodes.common.failpoints import failpoint
 from nodes.common.platform import uptime_s
 from nodes.common.polling import until_tick_s
-from nodes.common.public_probe import digest_instance
 from nodes.common.startup import STACK_SIGNAL
 from nodes.control.client import Message
 from nodes.control.codes import EventCode, ReasonCode
 from nodes.control.node_status import Health, NodeSpec, NodeStatus
+from nodes.health.public_probe import digest_instance
 from nodes.telemetry.log_reader import format_time
 from orchestrator.supervisor.activity import Activity
 from orchestrator.supervisor.confinement import CredentialCopies

@@ -13,7 +13,7 @@ from nodes.control.node_status import NodeSpec
 from orchestrator.config.links import Link
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.supervisor.alerts import AlertSettings
-from orchestrator.supervisor.jobs import Job
+from orchestrator.supervisor.jobs.schedule import Job
 from orchestrator.supervisor.restart_policy import RestartPolicy
 
 

@@ -20,7 +20,7 @@ from orchestrator.config.links import Link
 from orchestrator.config.ports import reserve_port
 from orchestrator.config.topology import ClusterConfig, Member
 from orchestrator.lab.fault_proxy import Relay
-from orchestrator.supervisor import planner
+from orchestrator.supervisor.lifecycle import planner
 
 _PROBES = 15
 

@@ -36,7 +36,7 @@ from interbank.v1 import (
     proposal_pb2,
     proposal_pb2_grpc,
 )
-from nodes.core.top_up import reference_of
+from nodes.core.closed_loop.top_up import reference_of
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.certificates import ensure_certificates

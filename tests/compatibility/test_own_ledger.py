@@ -3,8 +3,8 @@
 from uuid import UUID
 
 from nodes.core.ledger import Hold
-from nodes.core.outbox import Link, Outbox
-from nodes.core.transfers import debit_of, on_abort, on_commit
+from nodes.core.own_ledger.outbox import Link, Outbox
+from nodes.core.own_ledger.transfers import debit_of, on_abort, on_commit
 
 HOLD = Hold(UUID(int=1).bytes, "alice", 2, "alice", "bob", 500, "INR", 7)
 DEBIT_ID, END_ID = "eb6c7f240919a1bbf0d61c33f63f1c17", "3539ff250f107a4ec9bac226bc3122f6"

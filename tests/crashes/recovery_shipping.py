@@ -17,10 +17,10 @@ from nodes.core.process_names import GATEWAY
 from nodes.core.validation import format_payment_id
 from nodes.storage import database_at
 from orchestrator.admin.client import connect_bank
-from orchestrator.admin.in_doubt import resolve_in_doubt
+from orchestrator.admin.money.in_doubt import resolve_in_doubt
 from orchestrator.config.paths import COMMIT_LOG
 from orchestrator.lab.harness.cluster import ClusterHandle
-from orchestrator.supervisor import postgres
+from orchestrator.supervisor.lifecycle import postgres
 from tests.crashes.recovery_load import Receipt
 
 

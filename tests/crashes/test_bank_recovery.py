@@ -14,7 +14,7 @@ from interbank.blocking import run_without_loop
 from nodes.bank.batch import Received, load_state, process_batch
 from nodes.common.failpoints import Trigger, arm_failpoint, disarm_failpoint, fired_at_s
 from nodes.control.client import send_command
-from nodes.core.hash_chain import ChainHead
+from nodes.core.history.hash_chain import ChainHead
 from nodes.core.models import DecisionMessage
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.lab.harness.cluster import ClusterHandle

@@ -11,7 +11,7 @@ import time
 import pytest
 
 from interbank.names import payment_id_from_key
-from nodes.common.warning_codes import WarningCode
+from nodes.telemetry.warning_codes import WarningCode
 from tests.deployments.payer import Payer
 from tests.deployments.rig import NEW, NOW, ROOT
 from tests.deployments.systemd_site import DIRECTORY, GATEWAY, SAFEGUARDS, Site, lose_databases

@@ -21,7 +21,7 @@ from playwright.sync_api import expect
 
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
-from orchestrator.supervisor.planner import node_command
+from orchestrator.supervisor.lifecycle.planner import node_command
 from tests.support.browser import assert_finished, button, unfold_logins
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, environment
 from tests.support.timing import wait_until
@@ -381,6 +381,6 @@ def test_a_console_for_customers_serves_its_pages_without_chaos_supervisor_or_pk
         assert client.get("/chaos", headers={"accept": "text/html"}).status_code == 404
         assert client.post("/users/shop/api-keys/1/revoke").status_code == 404
     loaded = (tmp_path / "modules").read_text().split()
-    assert "nodes.web.customers.approval" in loaded
+    assert "nodes.web.customers.payer.approval" in loaded
     forbidden = re.compile(r"orchestrator|nodes\.(web\.staff|control\.(client|faults|probes))")
     assert list(filter(forbidden.match, loaded)) == []

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 from playwright.sync_api import expect
 
-from nodes.core.top_up import reference_of
+from nodes.core.closed_loop.top_up import reference_of
 from tests.support import camt
 from tests.support.browser import Device, button, confirm, look_at
 from tests.support.running_cluster import call

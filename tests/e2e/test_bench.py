@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.bank.batch import commit, load_state
-from nodes.core.hash_chain import HashChain
+from nodes.core.history.hash_chain import HashChain
 from nodes.core.models import Decision, DecisionMessage, Outcome, Prepare, Reason, Transaction
 from nodes.storage import database_at
 from nodes.storage.gateway_changes import GatewayChanges

@@ -1,4 +1,4 @@
-"""Open pages time out in a browser. tests/unit/nodes/web/customers/test_idle_timeout.py has the exact rules."""
+"""Open pages time out in a browser. tests/unit/nodes/web/base/test_idle_timeout.py has the exact rules."""
 
 import httpx
 import pytest

@@ -11,7 +11,7 @@ from playwright.sync_api import expect
 
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
-from orchestrator.supervisor.planner import make_plan
+from orchestrator.supervisor.lifecycle.planner import make_plan
 from tests.support.browser import assert_accessible
 from tests.support.running_cluster import RunningCluster, environment
 from tests.support.timing import wait_until

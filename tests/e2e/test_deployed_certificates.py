@@ -22,9 +22,9 @@ from starlette.responses import Response
 from interbank.names import Identity, PeerKind
 from interbank.tls import TlsFiles, load_tls
 from nodes.security.proofs import PROOF_HEADER, call_statement, prove
-from nodes.web.customers.cookies import Cookie, write_cookie
-from orchestrator.admin.certificate_client import CallFailed, CertificateClient
-from orchestrator.admin.certificates import ask_processes
+from nodes.web.base.cookies import Cookie, write_cookie
+from orchestrator.admin.certificates.client import CallFailed, CertificateClient
+from orchestrator.admin.certificates.renewal import ask_processes
 from orchestrator.admin.client import load_operator_tls
 from orchestrator.pki import certificates
 from tests.support.deployed import Deployed

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from interbank.v1 import bank_statement_pb2
-from nodes.core.top_up import reference_of
+from nodes.core.closed_loop.top_up import reference_of
 from orchestrator.admin.client import connect_gateway
 from orchestrator.config.cluster_yaml import load_config
 from tests.support import camt

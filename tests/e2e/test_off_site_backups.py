@@ -16,8 +16,8 @@ from nodes.common.lock import LockHeld, file_lock
 from nodes.common.waiting import poll
 from orchestrator.backup import restic, ship, thinning
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.supervisor.checks import read_result
-from orchestrator.supervisor.shipments import read_shipments, write_shipments
+from orchestrator.supervisor.jobs.checks import read_result
+from orchestrator.supervisor.jobs.shipments import read_shipments, write_shipments
 from tests.support.load import Load
 from tests.support.repositories import find_pack, flip
 from tests.support.repositories import other_disk as other_disk

@@ -13,7 +13,7 @@ import psycopg
 import pytest
 from playwright.sync_api import expect
 
-from nodes.presentation.status import leaders
+from nodes.health.status import leaders
 from orchestrator.admin.client import connect_bank
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder

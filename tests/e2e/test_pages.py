@@ -32,14 +32,14 @@ from interbank.v1.account_pb2 import ReversePaymentRequest
 from interbank.v1.admin_pb2 import AddUserRequest
 from interbank.v1.operator_pb2 import ResolveInDoubtRequest
 from interbank.v1.payment_pb2 import SESSION_SCOPE_APPROVAL, SESSION_SCOPE_CUSTOMER
-from nodes.core.short_references import short_reference
+from nodes.core.closed_loop.short_references import short_reference
 from nodes.http_server.statements import read_parts
+from nodes.web.base.cookie_jar import flow_cookie_name
 from nodes.web.customers.app import create_app
-from nodes.web.customers.cookie_jar import flow_cookie_name
-from nodes.web.customers.sale import Seller
+from nodes.web.customers.merchant.sale import Seller
 from nodes.web.staff.app import ALL_SCREENS
-from orchestrator.admin.apply import apply_declarations
 from orchestrator.admin.client import connect_gateway
+from orchestrator.admin.registry.apply import apply_declarations
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
 from tests.support.authenticator import Authenticator
@@ -605,7 +605,7 @@ def test_a_sale_that_a_recovery_lost_is_reported_and_its_id_is_not_used_again(co
 
 def test_an_expired_code_gives_way_to_the_next_amount(counter, monkeypatch):
     _, start = counter
-    monkeypatch.setattr("nodes.web.customers.sale._CODE_LIFETIME_S", 1)
+    monkeypatch.setattr("nodes.web.customers.merchant.sale._CODE_LIFETIME_S", 1)
     start.form(amount="35").submit()
     wait_until(lambda: reload(start).select("#expired"), "the expiry")
     assert sale_state(reload(start)) == "new"
@@ -1687,7 +1687,7 @@ def test_the_drawer_survives_midnight_and_a_new_login(cluster, desk, newcomer, m
     assert not is_logged_in(cashier)
     cashier.post("/login", user=name, password=f"{name}123")
     tomorrow_s = datetime.now().timestamp() + 86_400
-    monkeypatch.setattr("nodes.web.customers.desk.clock", SimpleNamespace(now_s=lambda: tomorrow_s))
+    monkeypatch.setattr("nodes.web.customers.cashier.desk.clock", SimpleNamespace(now_s=lambda: tomorrow_s))
     assert (drawer(cashier), drawer(log_in(cluster, name))) == ("₹10.00", "₹0.00")
 
 
@@ -1702,7 +1702,7 @@ def test_the_history_the_statement_and_the_export_list_each_payment_once(cluster
     for memo in memos:
         cluster.alice.send(PaymentOrder.create("alice@ICICI", account, "1", "INR", memo=memo))
     exported = [f"'{memo}" for memo in memos]
-    monkeypatch.setattr("nodes.web.staff.payments._EXPORT_PAGE_SIZE", 10)
+    monkeypatch.setattr("nodes.web.staff.money.payments._EXPORT_PAGE_SIZE", 10)
     page = visit("eve").get("/payments", q=account, kind="payment")
     assert page.texts(".memo") + page.follow("[rel=next]").texts(".memo") == memos[::-1]
     rows = read_csv(page.follow("[href*=export]"))[::-1]
@@ -1753,7 +1753,7 @@ def test_searches_and_exports_use_the_days_of_the_clusters_time_zone(cluster, vi
             rows = read_csv(visit("eve").get(f"/payments/export?end_to_end_id=B-6&{days}"))
             assert [row["time"] for row in rows] == [local.isoformat(timespec="seconds")] * count
     now = datetime.fromisoformat("2026-03-14T12:00Z")
-    monkeypatch.setattr("nodes.web.customers.account.clock", Mock(now_s=now.timestamp))
+    monkeypatch.setattr("nodes.web.customers.wallet.account.clock", Mock(now_s=now.timestamp))
     fields = visit("alice").get("/account/statement").select("[type=date]")
     assert [field.value for field in fields] == ["2026-03-01", "2026-03-15"]
 
@@ -1767,8 +1767,8 @@ def test_a_long_statement_is_shortened_only_on_the_page_and_covers_the_chosen_ac
     name, client, owner = trader
     for memo in ("first", "second", "third"):
         client.pay(f"{name}@ICICI", f"{name}@HDFC", "1", "INR", memo=memo)
-    monkeypatch.setattr("nodes.web.customers.account.read_parts", read_small_parts)
-    monkeypatch.setattr("nodes.web.customers.account._STATEMENT_ROWS_MAX", 2)
+    monkeypatch.setattr("nodes.web.customers.wallet.account.read_parts", read_small_parts)
+    monkeypatch.setattr("nodes.web.customers.wallet.account._STATEMENT_ROWS_MAX", 2)
     get = partial(owner.get, "/account/statement", first=next(client.history()).decided_at.date() - timedelta(1))
     page = get()
     assert (len(page.select(".memo")), page.texts("td strong")) == (4, ["₹23.00", "₹97.00"])
@@ -1968,7 +1968,8 @@ def test_a_webhook_secret_needs_the_password_and_only_its_owner_controls_the_end
     assert not visit("bob").get(f"{path}/attempts").select("tr")
     with monkeypatch.context() as patch:
         patch.setattr(
-            "nodes.web.customers.webhooks.request_api", api := Mock(side_effect=NotStarted("api.internal"))
+            "nodes.web.customers.merchant.webhooks.request_api",
+            api := Mock(side_effect=NotStarted("api.internal")),
         )
         unknown = rotation.submit()
         assert (unknown.status, len(unknown.select(".notice.amber"))) == (503, 1)

@@ -15,11 +15,11 @@ import pytest
 from playwright.sync_api import expect
 
 from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest
-from nodes.core.funding import payout_row
+from nodes.core.closed_loop.batches import payout_row
 from nodes.core.validation import format_payment_id
-from nodes.gateway.queries.funding import Series
-from orchestrator.admin.apply import apply_declarations
+from nodes.gateway.services.funding.attempts import Series
 from orchestrator.admin.client import connect_gateway
+from orchestrator.admin.registry.apply import apply_declarations
 from orchestrator.config.cluster_yaml import load_config
 from tests.support.browser import assert_accessible, button
 from tests.support.pages import Visitor

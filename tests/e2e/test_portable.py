@@ -14,7 +14,7 @@ import pytest
 
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
-from orchestrator.supervisor.up import prepare
+from orchestrator.supervisor.lifecycle.up import prepare
 from tests.support.processes import is_alive
 from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster, environment
 from tests.support.safeguards import decline_safeguards

@@ -14,7 +14,7 @@ from nodes.audit.remote import download_ledger
 from nodes.gateway.banks.readmission import order_rebuild
 from nodes.storage import database_at
 from orchestrator.admin.client import connect_bank
-from orchestrator.admin.status import hint
+from orchestrator.admin.monitoring.status import hint
 from orchestrator.config.cluster_yaml import load_config
 from tests.support.recovery import open_store
 from tests.support.remote_bank import Host, move_sbi_elsewhere

@@ -43,10 +43,10 @@ from orchestrator.config.ports import reserve_port
 from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.pki import certificates
 from orchestrator.pki.authority import load_authority
-from orchestrator.supervisor.checks import read_result
-from orchestrator.supervisor.planner import make_plan
+from orchestrator.supervisor.jobs.checks import read_result
+from orchestrator.supervisor.jobs.shipments import read_shipments
+from orchestrator.supervisor.lifecycle.planner import make_plan
 from orchestrator.supervisor.process import Lifeline
-from orchestrator.supervisor.shipments import read_shipments
 from tests.support import fork_server, intruder, raw_grpc
 from tests.support.alert_services import Receiver, count
 from tests.support.authenticator import Authenticator

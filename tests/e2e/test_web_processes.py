@@ -9,8 +9,8 @@ from datetime import timedelta
 import httpx
 import pytest
 
-from nodes.common.warning_codes import WarningCode
-from orchestrator.admin.status import NEEDS_ATTENTION
+from nodes.telemetry.warning_codes import WarningCode
+from orchestrator.admin.monitoring.status import NEEDS_ATTENTION
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.pki import certificates
 from orchestrator.pki.authority import load_authority

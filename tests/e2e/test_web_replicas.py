@@ -13,7 +13,7 @@ import yaml
 
 import interbank
 from nodes.storage import database_at
-from orchestrator.admin.status import NEEDS_ATTENTION
+from orchestrator.admin.monitoring.status import NEEDS_ATTENTION
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
 from tests.support.http_api import ENDPOINTS, Customer, await_payments, verified

@@ -13,7 +13,7 @@ from nodes.recovery.manifest import write_manifest
 from nodes.recovery.options import RecoveryOptions
 from nodes.recovery.point_in_time import END_OF_BACKUP
 from nodes.storage import database_at
-from orchestrator.admin.audit import read_stopped
+from orchestrator.admin.money.audit import read_stopped
 from orchestrator.backup import take as backup_module
 from orchestrator.backup.recover_cluster import recover_cluster
 from orchestrator.backup.take import audit_copy, take_backup

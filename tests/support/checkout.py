@@ -12,8 +12,8 @@ from nodes.core.coordinator import Answer, Decided, Superseded
 from nodes.core.follow_ons import refund_of
 from nodes.core.models import Kind, MandateTerms, Period, Reason, RequestTerms, Transaction
 from nodes.core.payment_requests import approval_of, cancellation_of, request_expiry_of
-from nodes.gateway.actions.expiry import due_expiries
 from nodes.gateway.logs.commit_log import CommitLog
+from nodes.gateway.services.payments.expiry import due_expiries
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.every_kind import CHECKOUT_KINDS, DEADLINE_US, new_id
 from tests.support.in_process_cluster import InProcessCluster

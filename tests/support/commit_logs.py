@@ -11,13 +11,13 @@ from msgspec.structs import replace
 
 from interbank.blocking import run_without_loop
 from nodes.core import mandates
-from nodes.core.api_keys import ApiKey, KeyStatus
+from nodes.core.history.records import RegisteredFile
+from nodes.core.history.replay import RecoveryError
 from nodes.core.models import Contradiction, Reason
 from nodes.core.payment_requests import cancellation_of
-from nodes.core.records import RegisteredFile
-from nodes.core.registry import RegistryChange, StoredPassword, new_user, stamp
-from nodes.core.replay import RecoveryError
 from nodes.core.roles import Scope
+from nodes.core.users.api_keys import ApiKey, KeyStatus
+from nodes.core.users.registry import RegistryChange, StoredPassword, new_user, stamp
 from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
 from nodes.storage.gateway_tables import CHAINED, UNCHAINED
 from nodes.storage.registry_change import store_registry_change

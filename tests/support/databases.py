@@ -14,7 +14,7 @@ from msgspec import json
 from msgspec.structs import astuple
 
 from interbank.blocking import run_without_loop
-from nodes.core.hash_chain import EntryContent, HashChain, extend_chain, genesis_head
+from nodes.core.history.hash_chain import EntryContent, HashChain, extend_chain, genesis_head
 from nodes.core.ledger import Hold, Ledger
 from nodes.core.process_names import GATEWAY
 from nodes.storage.sqlite import SqliteDatabase, migrate, tables

@@ -10,7 +10,7 @@ from datetime import timedelta
 import pytest
 import yaml
 
-from orchestrator.admin.certificates import ask_processes
+from orchestrator.admin.certificates.renewal import ask_processes
 from orchestrator.admin.client import connect_member
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port

@@ -14,7 +14,7 @@ from nodes.control.client import fetch_nodes, is_responding, require_nodes, send
 from nodes.control.node_status import NodeSpec, NodeStatus
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
-from orchestrator.supervisor.down import stop_cluster
+from orchestrator.supervisor.lifecycle.down import stop_cluster
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.restart_policy import RestartPolicy
 from tests.support.logs import read_lines

@@ -12,9 +12,9 @@ from nodes.audit.checks import AuditReport, audit
 from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Answer, Request
 from nodes.core.heuristic import AttemptState, Resolution, heuristic_decision
+from nodes.core.history.records import ClientReceipt
 from nodes.core.ledger import LedgerChanges
 from nodes.core.models import Consent, Transaction
-from nodes.core.records import ClientReceipt
 from nodes.gateway import batch as gateway_batch
 from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.storage import database_at

@@ -27,7 +27,7 @@ from nodes.web.customers.app import serve_customers
 from nodes.web.options import ConsoleOptions
 from nodes.web.staff.app import serve_everyone
 from orchestrator.config.topology import ClusterConfig
-from orchestrator.supervisor.planner import node_command
+from orchestrator.supervisor.lifecycle.planner import node_command
 from tests.support.console_options import console_options
 from tests.support.timing import wait_until
 

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 from interbank.blocking import run_without_loop
 from nodes.bank.roll_forward import RolledLedger
 from nodes.common.location import LogLocation
-from nodes.core.hash_chain import ChainHead, HashChain, PeerCheckpoint
 from nodes.core.heuristic import Resolution
-from nodes.core.records import Recovery, encode_checkpoints
-from nodes.core.registry import Bank
-from nodes.core.replay import RecoveryError
-from nodes.core.webhooks import Truncation
+from nodes.core.history.hash_chain import ChainHead, HashChain, PeerCheckpoint
+from nodes.core.history.records import Recovery, encode_checkpoints
+from nodes.core.history.replay import RecoveryError
+from nodes.core.users.registry import Bank
+from nodes.core.users.webhooks import Truncation
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.recovery.gateway import GatewayRecoveryResult
 from nodes.recovery.replay import Heads

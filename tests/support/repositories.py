@@ -20,7 +20,7 @@ from orchestrator.backup.retention import prune
 from orchestrator.backup.take import NAME_FORMAT
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.pki.offsite_keys import PASSWORD, ensure_offsite_keys
-from orchestrator.supervisor.shipments import read_shipments, write_shipments
+from orchestrator.supervisor.jobs.shipments import read_shipments, write_shipments
 from tests.support.backups import CONFIG, back_up, saved_keys
 from tests.support.commit_logs import Logged
 from tests.support.recovery import log_location
@@ -63,7 +63,9 @@ def quick_repositories(folder, monkeypatch):
         return output
 
     monkeypatch.setattr(Restic, "run", run)
-    monkeypatch.setattr("orchestrator.admin.disks._find_device", lambda path: folder.relative(path) is None)
+    monkeypatch.setattr(
+        "orchestrator.admin.storage.disks._find_device", lambda path: folder.relative(path) is None
+    )
 
 
 def configure(folder, repository="../vault"):

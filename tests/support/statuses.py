@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from interbank.v1.operator_pb2 import GetStatusResponse
-from nodes.common.warning_codes import read_warnings
+from nodes.telemetry.warning_codes import read_warnings
 
 
 def warning_codes(status: GetStatusResponse) -> list[str]:

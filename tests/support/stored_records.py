@@ -8,8 +8,8 @@ from typing import get_args, get_origin
 from msgspec import Struct
 from msgspec.structs import fields, replace
 
-from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution
+from nodes.core.history.hash_chain import HashChain
 from nodes.core.ledger import Entry, Hold, Ledger, LedgerChanges
 from nodes.core.models import Decision, Outcome, Reason, Transaction
 from nodes.storage.gateway_changes import GatewayChanges

@@ -13,7 +13,7 @@ from babel.messages.extract import extract_from_file
 from babel.messages.pofile import read_po, write_po
 from jinja2 import nodes
 
-from nodes.web.customers.i18n import LOCALES_FOLDER
+from nodes.web.base.i18n import LOCALES_FOLDER
 
 CUSTOMER_PAGES = LOCALES_FOLDER.parent
 ENGLISH_ONLY = re.compile(r"\{# english #\}.*?(\{# endenglish #\}|\Z)", re.DOTALL)

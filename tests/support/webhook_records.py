@@ -1,6 +1,6 @@
 """Endpoints, deliveries and attempts for the tests of the webhook store."""
 
-from nodes.core.webhooks import Endpoint
+from nodes.core.users.webhooks import Endpoint
 from nodes.storage.webhooks import Attempt, Delivery
 
 SHOP = Endpoint("we_1", "alice", "https://shop.example/", "whsec_a", "start", 1.25, "café", "a.b c.d", grant=b"\0")

@@ -14,7 +14,6 @@ import pytest
 
 from interbank.v1.operator_pb2 import GetStatusResponse, OwnLedgerStatus
 from nodes.bank.main import Bank
-from nodes.common.warning_codes import NodeWarning, WarningCode, add_warning, read_warnings
 from nodes.control.codes import BackupWarning, EventCode, ReasonCode
 from nodes.core.models import Reason
 from nodes.gateway.registry.limits import ConfiguredLimits
@@ -22,6 +21,7 @@ from nodes.gateway.registry.opening import AccountOpener
 from nodes.http_api.election import Election
 from nodes.node import Node
 from nodes.telemetry.disk import DiskMonitor
+from nodes.telemetry.warning_codes import NodeWarning, WarningCode, add_warning, read_warnings
 from tests.support.statuses import codes_from
 
 

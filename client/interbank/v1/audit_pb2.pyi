@@ -7,7 +7,7 @@ Each node protects its records against tampering with a hash chain. This API ret
 page by page, as of one consistent snapshot that `OperatorService.CreateSnapshot` has created.
 
 Each page uses the same canonical encoding that the hash chain covers, which is defined in
-`nodes/core/hash_chain.py`. The encoding is MessagePack. Each record is a map from field names to values, and
+`nodes/core/history/hash_chain.py`. The encoding is MessagePack. Each record is a map from field names to values, and
 fields that have their default value are omitted.
 """
 
@@ -60,7 +60,7 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
     """
     @property
     def summaries_after(self) -> Global___TurnoverKey:
-        """If this is set, the gateway returns no state. Instead, `page` is a `nodes.core.records.SummaryPage` with the
+        """If this is set, the gateway returns no state. Instead, `page` is a `nodes.core.history.records.SummaryPage` with the
         sums from which statements are computed, beginning after this row. Banks ignore this field.
         """
 
@@ -278,7 +278,7 @@ class ReadChainResponse(google.protobuf.message.Message):
 
     PAGE_FIELD_NUMBER: builtins.int
     page: builtins.bytes
-    """The page, as a `nodes.core.hash_chain.ChainPage` encoded in MessagePack."""
+    """The page, as a `nodes.core.history.hash_chain.ChainPage` encoded in MessagePack."""
     def __init__(
         self,
         *,

@@ -7,7 +7,7 @@ Each node protects its records against tampering with a hash chain. This API ret
 page by page, as of one consistent snapshot that `OperatorService.CreateSnapshot` has created.
 
 Each page uses the same canonical encoding that the hash chain covers, which is defined in
-`nodes/core/hash_chain.py`. The encoding is MessagePack. Each record is a map from field names to values, and
+`nodes/core/history/hash_chain.py`. The encoding is MessagePack. Each record is a map from field names to values, and
 fields that have their default value are omitted.
 """
 

@@ -538,7 +538,7 @@ class ImportEndpointsRequest(google.protobuf.message.Message):
     ENDPOINTS_FIELD_NUMBER: builtins.int
     @property
     def endpoints(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
-        """Up to 100 endpoints, each a `nodes.core.webhooks.Endpoint` encoded in JSON. An empty list ends the import."""
+        """Up to 100 endpoints, each a `nodes.core.users.webhooks.Endpoint` encoded in JSON. An empty list ends the import."""
 
     def __init__(
         self,

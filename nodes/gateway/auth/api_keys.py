@@ -19,10 +19,10 @@ from msgspec import json
 
 from interbank.api_key_format import digest_api_key, user_of_api_key
 from nodes.common.clock import clock
-from nodes.common.limits import LeakyBuckets, source_of
-from nodes.core.api_keys import ApiKey, KeyStatus
-from nodes.core.registry import User
+from nodes.common.scheduling.rate_limits import LeakyBuckets, source_of
 from nodes.core.roles import Scope
+from nodes.core.users.api_keys import ApiKey, KeyStatus
+from nodes.core.users.registry import User
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import RunQuery
 from nodes.gateway.registry.live import LiveRegistry

@@ -14,7 +14,7 @@ import hmac
 import secrets
 from typing import NamedTuple
 
-from nodes.core.registry import User
+from nodes.core.users.registry import User
 
 
 class Device(NamedTuple):

@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from cachetools import LRUCache, TTLCache
 
-from nodes.common.limits import LeakyBuckets
+from nodes.common.scheduling.rate_limits import LeakyBuckets
 from nodes.gateway.auth.devices import Device
 from nodes.rpc.errors import ResourceExhausted
 

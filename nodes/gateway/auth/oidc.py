@@ -7,7 +7,7 @@ for the current term, and the gateway remembers which tickets have been used in 
 accepted only once, because after a failover no valid ticket produces its nonce.
 
 Every login asks the provider to authenticate the user again (``prompt=login``, ``max_age=0``). The token's
-``auth_time`` must confirm this, unless the provider's `nodes.core.providers.FreshLogin` setting relaxes the check.
+``auth_time`` must confirm this, unless the provider's `nodes.core.users.providers.FreshLogin` setting relaxes the check.
 
 In a mix-up attack, a hostile provider redirects the browser to another provider in the hope of receiving that
 provider's authorization code. To prevent this, each provider has its own redirect URI, and the ``iss`` parameter
@@ -30,10 +30,9 @@ from msgspec import json
 
 from interbank.v1 import oidc_pb2 as pb
 from nodes.common.clock import clock
-from nodes.common.limits import source_of
-from nodes.common.outgoing_proxy import Proxy
-from nodes.core.providers import STAFF, TICKET_LIFETIME_S, Provider
-from nodes.core.registry import ProviderIdentity, User, identity_at
+from nodes.common.scheduling.rate_limits import source_of
+from nodes.core.users.providers import STAFF, TICKET_LIFETIME_S, Provider
+from nodes.core.users.registry import ProviderIdentity, User, identity_at
 from nodes.gateway.auth.session_scope import SessionScope
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import RunQuery
@@ -41,6 +40,7 @@ from nodes.gateway.registry.live import LiveRegistry, secret_note
 from nodes.rpc.errors import RETRY_AFTER_S, NotFound, ResourceExhausted, Unauthenticated, Unavailable
 from nodes.rpc.fair_queue import FairQueue
 from nodes.security.id_tokens import IdTokenError, UnknownKey, has_subject_claims, read_subject, verify_id_token
+from nodes.security.outgoing_proxy import Proxy
 from nodes.security.provider_client import CodeRefused, ProviderClient, ProviderError
 
 _USED_TICKETS_MAX = 20_000

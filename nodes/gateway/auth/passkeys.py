@@ -27,9 +27,9 @@ from google.protobuf.message import Message
 
 from interbank.v1 import passkey_pb2 as pb
 from interbank.v1.checkout_pb2 import ApproveRequest
-from nodes.common.limits import source_of
-from nodes.core.passkeys import Passkey, passkey_host
-from nodes.core.registry import User
+from nodes.common.scheduling.rate_limits import source_of
+from nodes.core.users.passkeys import Passkey, passkey_host
+from nodes.core.users.registry import User
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.rpc.context import Caller
 from nodes.rpc.errors import PASSKEY_FIELD, FailedPrecondition, PermissionDenied

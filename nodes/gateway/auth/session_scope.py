@@ -3,8 +3,8 @@
 from enum import IntEnum
 
 from interbank.v1 import payment_pb2 as pb
-from nodes.core.registry import User
 from nodes.core.roles import Role
+from nodes.core.users.registry import User
 from nodes.rpc.context import Caller
 from nodes.rpc.errors import invalid_fields
 

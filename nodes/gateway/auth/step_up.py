@@ -9,9 +9,9 @@ from collections.abc import Callable
 from google.protobuf.message import Message
 
 from nodes.core.models import Transaction
-from nodes.core.passkeys import digest_transaction
-from nodes.core.providers import FreshLogin
-from nodes.core.registry import User
+from nodes.core.users.passkeys import digest_transaction
+from nodes.core.users.providers import FreshLogin
+from nodes.core.users.registry import User
 from nodes.core.validation import format_payment_id
 from nodes.gateway.auth.authenticator import Authenticator
 from nodes.gateway.auth.passkeys import PasskeyVerifier, digest_request

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.coordinator import Coordinator
-from nodes.core.hash_chain import HashChain
+from nodes.core.history.hash_chain import HashChain
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.banks.stream import Barrier, Batch
 from nodes.wire.validation import validate_bank_snapshot

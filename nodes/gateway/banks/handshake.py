@@ -19,9 +19,9 @@ from collections.abc import Callable, Collection, Sequence
 from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from nodes.common.errors import RECOVER_GATEWAY
-from nodes.core.hash_chain import PeerCheckpoint, check_checkpoint
+from nodes.core.history.hash_chain import PeerCheckpoint, check_checkpoint
+from nodes.core.history.records import Recovery, is_rebuild_order, last_gateway_recovery
 from nodes.core.models import AttemptKey, Record
-from nodes.core.records import Recovery, is_rebuild_order, last_gateway_recovery
 from nodes.core.validation import format_payment_id
 from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.gateway.batch import GatewayState

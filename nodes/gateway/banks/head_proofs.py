@@ -12,9 +12,9 @@ of earlier generations are void.
 import hmac
 from typing import Self
 
-from nodes.core.hash_chain import PROOF_FIELDS, ChainHead, PeerCheckpoint, check_checkpoint
+from nodes.core.history.hash_chain import PROOF_FIELDS, ChainHead, PeerCheckpoint, check_checkpoint
+from nodes.core.history.records import last_gateway_recovery
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import last_gateway_recovery
 from nodes.storage.interface import GatewayStore
 
 

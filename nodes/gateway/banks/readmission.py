@@ -18,9 +18,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from interbank.money import format_amount
-from nodes.core.hash_chain import ChainHead, HashChain, PeerCheckpoint
+from nodes.core.history.hash_chain import ChainHead, HashChain, PeerCheckpoint
+from nodes.core.history.records import REBUILD_ORDERED, Recovery, encode_checkpoints, is_rebuild_order
 from nodes.core.models import AttemptKey
-from nodes.core.records import REBUILD_ORDERED, Recovery, encode_checkpoints, is_rebuild_order
 from nodes.core.settlement import Clearing
 from nodes.core.totals import Totals
 from nodes.core.validation import format_payment_id

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.coordinator import Coordinator
-from nodes.core.hash_chain import ChainHead, HashChain
+from nodes.core.history.hash_chain import ChainHead, HashChain
 from nodes.core.settlement import Positions
 from nodes.gateway.banks.barrier import SnapshotBarrier
 from nodes.gateway.banks.connection import BankConnection

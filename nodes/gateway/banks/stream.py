@@ -20,7 +20,7 @@ from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import bank_pb2_grpc, clock_pb2_grpc
 from nodes.common.failpoints import failpoint
 from nodes.common.tasks import first_to_end
-from nodes.core.hash_chain import ChainHead
+from nodes.core.history.hash_chain import ChainHead
 from nodes.core.models import DecisionMessage, Prepare
 from nodes.core.validation import IN_DOUBT_MAX, ProtocolError
 from nodes.gateway.banks.pacing import WINDOW_MAX, Pacer

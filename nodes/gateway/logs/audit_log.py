@@ -17,11 +17,11 @@ from msgspec.structs import replace
 from interbank.v1.operator_pb2 import SearchAuditLogRequest, SearchAuditLogResponse
 from nodes.common.clock import clock
 from nodes.common.failpoints import failpoint
+from nodes.core.history.records import RegisteredFile
 from nodes.core.mandates import format_mandate_id
 from nodes.core.models import Transaction
-from nodes.core.records import RegisteredFile
-from nodes.core.registry import User
 from nodes.core.settlement import Window
+from nodes.core.users.registry import User
 from nodes.core.validation import format_payment_id
 from nodes.gateway.logs.audit_search import AuditSearch
 from nodes.rpc.context import Caller

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from interbank.v1 import operator_pb2 as pb
-from nodes.common.warning_codes import WarningCode, add_warning
 from nodes.core.clocks import describe_offset
 from nodes.core.models import Reason
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.monitoring.balance_monitor import BalanceMonitor
+from nodes.telemetry.warning_codes import WarningCode, add_warning
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""The registry of users and banks (`nodes.core.registry`) in a running gateway.
+"""The registry of users and banks (`nodes.core.users.registry`) in a running gateway.
 
 `live` commits changes to the registry. The other modules act on its contents: `bank_dialer` connects to the
 admitted banks, `opening` opens the accounts, and `limits` configures the payment limits.

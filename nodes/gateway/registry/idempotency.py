@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from interbank.names import fold_user
 from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest, OffboardUserRequest, SecureUserRequest
-from nodes.core.registry import Fingerprint, Task, User
+from nodes.core.users.registry import Fingerprint, Task, User
 from nodes.gateway.batch import GatewayState
-from nodes.gateway.codecs.admin import KEY_RULE, check_field, is_key
+from nodes.gateway.services.users.codec import KEY_RULE, check_field, is_key
 from nodes.rpc.errors import idempotency_conflict
 
 KeyedRequest = AddUserRequest | ChangeUserRequest | SecureUserRequest | OffboardUserRequest

@@ -10,10 +10,10 @@ from collections.abc import Iterator, Mapping
 
 from interbank.money import format_amount
 from interbank.v1 import operator_pb2 as pb
-from nodes.common.warning_codes import WarningCode, add_warning
 from nodes.core.limits import CAP_WARNING, Limiter, UserLimits
-from nodes.core.registry import NO_LIMITS, Bank, User
 from nodes.core.roles import Role
+from nodes.core.users.registry import NO_LIMITS, Bank, User
+from nodes.telemetry.warning_codes import WarningCode, add_warning
 
 _USERS_SHOWN = 5
 _USERS_RANKED_PER_S = 10_000

@@ -1,4 +1,4 @@
-"""Commits changes to the registry of users and banks (`nodes.core.registry`), and applies them during a term.
+"""Commits changes to the registry of users and banks (`nodes.core.users.registry`), and applies them during a term.
 
 Users are read from the database on demand, so a large number of users costs neither memory nor start-up time.
 """
@@ -10,10 +10,11 @@ from msgspec.structs import replace
 from interbank.names import is_user_name
 from nodes.common.clock import clock
 from nodes.common.errors import RECOVER_GATEWAY
-from nodes.core.display_names import DisplayName, has_left, refuse_merchant_names
-from nodes.core.merchants import MerchantNames, takes_new_name
-from nodes.core.providers import STAFF, Provider
-from nodes.core.registry import (
+from nodes.core.roles import Role
+from nodes.core.users.display_names import DisplayName, has_left, refuse_merchant_names
+from nodes.core.users.merchants import MerchantNames, takes_new_name
+from nodes.core.users.providers import STAFF, Provider
+from nodes.core.users.registry import (
     Bank,
     Merchant,
     RegistryChange,
@@ -24,7 +25,6 @@ from nodes.core.registry import (
     identity_at,
     stamp,
 )
-from nodes.core.roles import Role
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.rpc.context import Caller

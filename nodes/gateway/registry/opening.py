@@ -19,17 +19,17 @@ from hashlib import sha256
 from msgspec.structs import replace
 
 from nodes.common.clock import clock
-from nodes.common.warning_codes import NodeWarning, WarningCode
 from nodes.core.consent import fingerprint
 from nodes.core.coordinator import Answer, Decided, IdempotencyConflict, Request
 from nodes.core.models import BY_OPERATOR, THE_BANK, Consent, Kind, Reason, Transaction
-from nodes.core.registry import User
+from nodes.core.users.registry import User
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.live import LiveRegistry
 from nodes.security.tokens import TokenIssuer
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_tables import RegistryWrites
+from nodes.telemetry.warning_codes import NodeWarning, WarningCode
 
 _IN_FLIGHT_MAX = 500
 """Bounds the delay of the payments that share a batch with them."""

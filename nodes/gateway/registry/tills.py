@@ -6,11 +6,11 @@ from uuid import UUID
 from msgspec.structs import replace
 
 from interbank.v1.checkout_pb2 import CreatePaymentRequestRequest, PaymentRequest
-from nodes.core.api_keys import ApiKey
 from nodes.core.models import PAYMENT_ID_BYTES, Transaction
 from nodes.core.payment_requests import REQUEST_DEFAULT_S
-from nodes.core.registry import User
 from nodes.core.roles import Scope
+from nodes.core.users.api_keys import ApiKey
+from nodes.core.users.registry import User
 from nodes.rpc.context import Caller, Principal
 from nodes.rpc.errors import PermissionDenied
 

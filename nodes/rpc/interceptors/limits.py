@@ -24,7 +24,7 @@ from typing import NamedTuple
 from google.protobuf.message import Message
 
 from interbank.names import PeerKind
-from nodes.common.limits import LeakyBuckets, source_of
+from nodes.common.scheduling.rate_limits import LeakyBuckets, source_of
 from nodes.rpc.context import peer_host
 from nodes.rpc.errors import RETRY_AFTER_S, ResourceExhausted
 from nodes.rpc.health_service import WATCH_METHOD

@@ -1,4 +1,4 @@
-"""Schedules read-only calls fairly, by running each as a `nodes.common.read_scheduler.Reader` of its user.
+"""Schedules read-only calls fairly, by running each as a `nodes.common.scheduling.read_scheduler.Reader` of its user.
 
 A method is considered read-only if it declares ``idempotency_level = NO_SIDE_EFFECTS``, or if it streams responses
 to a single request. Such a call waits for its turn each time it uses the engine. It is charged for all the time
@@ -19,8 +19,15 @@ from google.protobuf.descriptor_pb2 import MethodOptions
 from google.protobuf.message import Message
 
 from interbank.names import PeerKind
-from nodes.common.limits import source_of
-from nodes.common.read_scheduler import LOOKUP, QueueFull, Reader, ReadScheduler, current_reader, metered
+from nodes.common.scheduling.rate_limits import source_of
+from nodes.common.scheduling.read_scheduler import (
+    LOOKUP,
+    QueueFull,
+    Reader,
+    ReadScheduler,
+    current_reader,
+    metered,
+)
 from nodes.rpc.clock_service import GET_TIME
 from nodes.rpc.errors import RETRY_AFTER_S, ResourceExhausted, RpcError
 from nodes.rpc.interceptors.base import Call, Interceptor, MethodHandler, Proceed, find_method

@@ -18,10 +18,10 @@ from contextlib import contextmanager, suppress
 from typing import Self, cast
 
 from nodes.common.location import PostgresLocation
-from nodes.core.hash_chain import ChainHead
+from nodes.core.history.hash_chain import ChainHead
+from nodes.core.history.records import BankRecords, GatewayRecords
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import BankRecords, GatewayRecords
-from nodes.core.registry import User, current_users
+from nodes.core.users.registry import User, current_users
 from nodes.storage.errors import CorruptDatabase, DatabaseError, DatabaseInUse
 from nodes.storage.interface import BankStore, Database, GatewayStore, Store
 from nodes.storage.kind_conditions import IS_NOT_OPEN

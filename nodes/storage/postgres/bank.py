@@ -5,7 +5,7 @@ from operator import attrgetter
 
 from nodes.common.failpoints import failpoint
 from nodes.core.follow_ons import FollowOns
-from nodes.core.hash_chain import ChainPage
+from nodes.core.history.hash_chain import ChainPage
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges, check_accounts
 from nodes.core.models import AttemptKey, IdempotencyKey
 from nodes.storage.hold_batch import are_valid, from_rows, to_row

@@ -1,6 +1,6 @@
 """Reads and takes the lease.
 
-`nodes.core.lease` decides when a replica may take the lease. Afterwards, the store or the executor renews it.
+`nodes.core.replication.lease` decides when a replica may take the lease. Afterwards, the store or the executor renews it.
 """
 
 import asyncio
@@ -10,10 +10,10 @@ from contextlib import AsyncExitStack
 
 import msgspec
 
-from nodes.core.lease import Lease, LeaseTimer, Offer
+from nodes.core.history.records import LogPosition
 from nodes.core.models import Decision
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import LogPosition
+from nodes.core.replication.lease import Lease, LeaseTimer, Offer
 from nodes.storage.errors import DAMAGE_REMEDY, CorruptDatabase, DatabaseError, DatabaseInUse
 from nodes.storage.interface import Follower
 from nodes.storage.postgres.bank import PostgresBankStore

@@ -20,9 +20,9 @@ from typing import NoReturn
 import msgspec
 
 from nodes.common.file_watch import FileWatch
-from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint, genesis_head
-from nodes.core.lease import Offer
+from nodes.core.history.hash_chain import ChainHead, ChainPage, PeerCheckpoint, genesis_head
 from nodes.core.models import IdempotencyKey
+from nodes.core.replication.lease import Offer
 from nodes.storage.columns import CheckpointRow, Stored
 from nodes.storage.errors import DatabaseError, LeaseLost
 from nodes.storage.interface import Store

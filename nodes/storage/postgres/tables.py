@@ -11,11 +11,11 @@ from typing import Any, Self, get_args
 from msgspec import Struct, json
 
 from nodes.core.follow_ons import FollowOns
-from nodes.core.hash_chain import ChainHead
 from nodes.core.heuristic import Resolution
+from nodes.core.history.hash_chain import ChainHead
+from nodes.core.history.records import RECORDS_PAGE, Recovery, RegisteredFile
 from nodes.core.ledger import Account, Entry
 from nodes.core.models import Contradiction, Decision, IdempotencyKey, Kind
-from nodes.core.records import RECORDS_PAGE, Recovery, RegisteredFile
 from nodes.storage.columns import CheckpointRow, Columns, Stored
 from nodes.storage.gateway_changes import Session
 from nodes.storage.gateway_rows import DueRow

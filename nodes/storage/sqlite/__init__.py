@@ -15,9 +15,9 @@ from functools import partial
 from pathlib import Path
 from typing import Self
 
-from nodes.core.hash_chain import ChainHead
-from nodes.core.records import BankRecords, GatewayRecords
-from nodes.core.registry import User
+from nodes.core.history.hash_chain import ChainHead
+from nodes.core.history.records import BankRecords, GatewayRecords
+from nodes.core.users.registry import User
 from nodes.storage.interface import Database
 from nodes.storage.sqlite import reader
 from nodes.storage.sqlite.bank import SqliteBankStore, has_payments

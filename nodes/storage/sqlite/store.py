@@ -7,7 +7,7 @@ from pathlib import Path
 import apsw
 
 from nodes.common.file_watch import FileWatch
-from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint, genesis_head
+from nodes.core.history.hash_chain import ChainHead, ChainPage, PeerCheckpoint, genesis_head
 from nodes.storage.columns import CheckpointRow
 from nodes.storage.errors import CorruptDatabase, DamagedPage
 from nodes.storage.interface import Store

@@ -10,37 +10,23 @@ from nodes.http_server.gateway import Gateway, PasskeyPrompt
 from nodes.http_server.problems import EXPECTED_ERRORS
 from nodes.http_server.server import WebServer
 from nodes.rpc.errors import PASSKEY_FIELD
-from nodes.web.customers import (
-    account,
-    activation,
-    api_keys,
-    approval,
-    checkout,
-    desk,
-    login,
-    manifest,
-    oidc,
-    passkeys,
-    payment,
-    receive,
-    security,
-    send,
-    sessions,
-    takings,
-    till,
-    tills,
-    top_up,
-    webhooks,
-)
-from nodes.web.customers.cookies import APPROVAL_PATH
-from nodes.web.customers.i18n import with_negotiated_locale
-from nodes.web.customers.links import SEND_PATH
-from nodes.web.customers.pages import load_templates, page, respond_with_error
-from nodes.web.customers.problems import localize
-from nodes.web.customers.state import Console
-from nodes.web.customers.static_files import read_static_files, with_static_files
-from nodes.web.customers.targets import allowed_target
-from nodes.web.customers.trimming import with_trimmed_fields, with_trimmed_links
+from nodes.web.base import sessions
+from nodes.web.base.cookies import APPROVAL_PATH
+from nodes.web.base.i18n import with_negotiated_locale
+from nodes.web.base.links import SEND_PATH
+from nodes.web.base.pages import load_templates, page, respond_with_error
+from nodes.web.base.problems import localize
+from nodes.web.base.state import Console
+from nodes.web.base.static_files import read_static_files, with_static_files
+from nodes.web.base.targets import allowed_target
+from nodes.web.base.trimming import with_trimmed_fields, with_trimmed_links
+from nodes.web.customers.cashier import desk
+from nodes.web.customers.login import activation, oidc
+from nodes.web.customers.login import password as login
+from nodes.web.customers.merchant import api_keys, checkout, receive, takings, till, webhooks
+from nodes.web.customers.merchant import pairing as tills
+from nodes.web.customers.payer import approval, send
+from nodes.web.customers.wallet import account, manifest, passkeys, payment, security, top_up
 from nodes.web.options import ConsoleOptions
 
 

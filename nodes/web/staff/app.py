@@ -9,23 +9,12 @@ from nodes.http_server.gateway import Gateway, Proposed
 from nodes.http_server.server import WebServer
 from nodes.web.customers.app import CUSTOMER_SCREENS, Screens, create_app
 from nodes.web.options import ConsoleOptions
-from nodes.web.staff import (
-    accounts,
-    audit_log,
-    chaos,
-    in_doubt,
-    overview,
-    payments,
-    payouts,
-    proposals,
-    reversals,
-    settlement,
-    top_ups,
-    user_tasks,
-    users,
-)
+from nodes.web.staff.cluster import chaos, in_doubt, overview
 from nodes.web.staff.demo_load import DemoLoad
+from nodes.web.staff.members import user_tasks, users
+from nodes.web.staff.money import accounts, payments, payouts, reversals, settlement, top_ups
 from nodes.web.staff.monitor import Monitor
+from nodes.web.staff.oversight import audit_log, proposals
 from nodes.web.staff.state import StaffConsole
 
 _STAFF_SCREENS = Screens(

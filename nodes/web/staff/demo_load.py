@@ -17,7 +17,7 @@ from interbank.models import new_payment_id
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1.access_pb2 import ROLE_CUSTOMER
 from nodes.http_server.gateway import Gateway
-from nodes.web.customers.demo_users import working_demo_users
+from nodes.web.base.demo_users import working_demo_users
 from nodes.web.options import ConsoleOptions
 
 _PAYMENTS_PER_S = 30

@@ -29,7 +29,7 @@ from nodes.control.codes import EventCode
 from nodes.control.node_status import Counters, Health, NodeSpec, NodeStatus
 from nodes.control.probes import HealthProbe, create_probe
 from nodes.core.process_names import GATEWAY, LEDGER, POSTGRES
-from nodes.presentation.status import leaders
+from nodes.health.status import leaders
 from nodes.telemetry.metrics import BUCKETS_MS
 from nodes.web.options import ConsoleOptions, Process
 

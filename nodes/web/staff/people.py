@@ -7,9 +7,9 @@ from interbank import OutcomeUnknown, Unavailable
 from interbank.models import Balance
 from interbank.names import is_user_name
 from interbank.v1 import account_pb2, admin_pb2, operator_pb2
-from nodes.web.customers.payment import NAMES
-from nodes.web.customers.sessions import Session
-from nodes.web.customers.state import Console
+from nodes.web.base.sessions import Session
+from nodes.web.base.state import Console
+from nodes.web.customers.wallet.payment import NAMES
 
 _LATEST_PAYMENTS = 5
 _NAMES_MAX = 500

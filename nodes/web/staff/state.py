@@ -1,4 +1,4 @@
-"""The state that the screens for operators and auditors need in addition to `nodes.web.customers.state`."""
+"""The state that the screens for operators and auditors need in addition to `nodes.web.base.state`."""
 
 from dataclasses import dataclass
 from typing import Annotated
@@ -6,7 +6,7 @@ from typing import Annotated
 from fastapi import Depends
 
 from nodes.http_server.gateway import Gateway
-from nodes.web.customers.state import Console, current_console
+from nodes.web.base.state import Console, current_console
 from nodes.web.staff.demo_load import DemoLoad
 from nodes.web.staff.monitor import Monitor
 

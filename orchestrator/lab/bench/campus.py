@@ -27,13 +27,13 @@ from msgspec.structs import replace
 
 from interbank.api_key_format import API_KEY_PREFIX, api_key_id, digest_api_key
 from interbank.names import payment_id_from_key
-from nodes.core.api_keys import ApiKey
 from nodes.core.follow_ons import refund_of
 from nodes.core.limits import UserLimits
 from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Reason, RequestTerms, Transaction
 from nodes.core.payment_requests import SECRET_BYTES, approval_of, cancellation_of
-from nodes.core.registry import DeclaredUser, Merchant, User, new_user
 from nodes.core.roles import Role, Scope
+from nodes.core.users.api_keys import ApiKey
+from nodes.core.users.registry import DeclaredUser, Merchant, User, new_user
 from orchestrator.lab.bench.history import DAY_US, NEEDLE_KEY, Batch
 
 BANK = "UNION"

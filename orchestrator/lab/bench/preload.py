@@ -28,18 +28,18 @@ from nodes.bank.roll_forward import OpeningAccounts, open_all_accounts
 from nodes.common.errors import CommandError, ConfigError
 from nodes.common.process import exit_with_parent
 from nodes.common.progress import Progress
-from nodes.core.hash_chain import HashChain
+from nodes.core.history.hash_chain import HashChain
+from nodes.core.history.replay import RecoveryError, replay
 from nodes.core.models import BY_GATEWAY, Decision, Kind, Outcome, Reason, Transaction
 from nodes.core.process_names import GATEWAY
-from nodes.core.registry import DeclaredUser, RegistryChange, StoredPassword, User, UserAccount
-from nodes.core.replay import RecoveryError, replay
 from nodes.core.roles import Role
 from nodes.core.settlement import Window
-from nodes.gateway.actions.window_schedule import Schedule
+from nodes.core.users.registry import DeclaredUser, RegistryChange, StoredPassword, User, UserAccount
 from nodes.gateway.batch import GatewayState, begin_epoch
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.gateway.logs.transaction_log import TransactionLog
 from nodes.gateway.registry.opening import opening_of, with_opening_id
+from nodes.gateway.services.settlement.schedule import Schedule
 from nodes.storage import database_at
 from nodes.storage.copy import pages
 from nodes.storage.gateway_changes import GatewayChanges
@@ -52,7 +52,7 @@ from orchestrator.config.users import read_users
 from orchestrator.lab.bench import campus
 from orchestrator.lab.bench.history import DAY_US, DURATION_US, NEEDLES_US, OLD_PAYMENTS_MAX, Batch, History
 from orchestrator.pki.hmac_keys import require_hmac_key
-from orchestrator.supervisor import postgres
+from orchestrator.supervisor.lifecycle import postgres
 
 _COMMIT_SIZE = 20_000
 """The decisions in a database transaction."""

@@ -30,8 +30,8 @@ from nodes.common.errors import CommandError
 from nodes.common.platform import IS_LINUX, fsync, written_bytes
 from nodes.core.process_names import GATEWAY, LEDGER, POSTGRES, WEB
 from nodes.telemetry.log_reader import format_time
-from orchestrator.admin.audit import audit_files, audit_running, bank_databases
 from orchestrator.admin.client import connect_member
+from orchestrator.admin.money.audit import audit_files, audit_running, bank_databases
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from orchestrator.lab.bench.generator import (
@@ -47,7 +47,7 @@ from orchestrator.lab.harness import checker
 from orchestrator.lab.harness.cluster import ClusterHandle, ClusterSpec, TempCluster
 from orchestrator.lab.harness.report import percentile, render_page
 from orchestrator.lab.harness.workload import COMMITTED
-from orchestrator.supervisor import postgres
+from orchestrator.supervisor.lifecycle import postgres
 from orchestrator.supervisor.process import module_command
 
 _PAYERS = 4

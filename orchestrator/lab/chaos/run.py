@@ -29,7 +29,7 @@ from nodes.common.waiting import poll
 from nodes.control.client import SupervisorNotRunning, SupervisorTimeout
 from nodes.core.process_names import GATEWAY, POSTGRES
 from nodes.telemetry.log_reader import LogFilter, format_time, read_last
-from orchestrator.admin.audit import audit_running, bank_databases
+from orchestrator.admin.money.audit import audit_running, bank_databases
 from orchestrator.config.topology import require_test_profile
 from orchestrator.lab.chaos.nemesis import FaultEvent, Nemesis, Schedule
 from orchestrator.lab.harness import checker, checkout, kinds
@@ -52,7 +52,7 @@ from orchestrator.lab.harness.workload import (
     Workload,
     new_request,
 )
-from orchestrator.supervisor import postgres
+from orchestrator.supervisor.lifecycle import postgres
 
 BANKS = ("HDFC", "ICICI", "SBI")
 TRANSFER_USERS = tuple(f"transfer-{number}" for number in range(4))

@@ -14,7 +14,7 @@ from functools import partial
 from typing import TypeVar
 
 from interbank.connector import CLEARING, SETTLEMENT, SUSPENSE, UNAPPLIED, Posting, Transfer
-from nodes.core.outbox import PAGE
+from nodes.core.own_ledger.outbox import PAGE
 from orchestrator.lab.conform.probe import (
     APPLIED,
     CannotRun,

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from interbank.connector import CLEARING, OWN_ACCOUNTS, SUSPENSE, Account, Posting, Refusal, Transfer
 from nodes.common import waiting
 from nodes.core.ledger import BALANCE_MAX
-from nodes.core.outbox import PAGE
+from nodes.core.own_ledger.outbox import PAGE
 from orchestrator.lab.conform.settings import HINTS
 from orchestrator.lab.conform.target import LOG_NAME, Target
 

@@ -10,7 +10,7 @@ from interbank import ClientError
 from interbank.connector import CLEARING, OWN_ACCOUNTS, Connector
 from interbank.http_connector import HttpConnectorError
 from nodes.common.errors import CommandError
-from nodes.core.outbox import PAGE
+from nodes.core.own_ledger.outbox import PAGE
 from orchestrator.lab.conform import concurrent, outages, sequential
 from orchestrator.lab.conform.probe import CannotRun, Case, Failure, NotApplicable, Probe, TimedOut, case
 from orchestrator.lab.conform.target import Target

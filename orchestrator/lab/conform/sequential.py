@@ -10,7 +10,7 @@ from uuid import uuid4
 from interbank.connector import CLEARING, OWN_ACCOUNTS, SETTLEMENT, SUSPENSE, UNAPPLIED, Posting, Refusal, Transfer
 from interbank.money import AMOUNT_MAX
 from nodes.core.ledger import BALANCE_MAX
-from nodes.core.outbox import PAGE
+from nodes.core.own_ledger.outbox import PAGE
 from orchestrator.lab.conform.probe import (
     APPLIED,
     CannotRun,

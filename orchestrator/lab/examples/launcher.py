@@ -13,7 +13,7 @@ from interbank.names import PeerKind
 from interbank.tls import TlsFiles, load_tls
 from nodes.common.errors import CommandError
 from nodes.http_server.api_client import request_api
-from orchestrator.admin.users import is_running, list_users
+from orchestrator.admin.registry.users import is_running, list_users
 from orchestrator.config.ports import bind_error
 from orchestrator.config.topology import ClusterConfig
 

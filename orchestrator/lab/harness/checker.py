@@ -23,15 +23,15 @@ from nodes.common.errors import CommandError
 from nodes.common.location import Location
 from nodes.common.waiting import poll, while_shrinking
 from nodes.control.codes import EventCode, ReasonCode
+from nodes.core.history.records import BankRecords, GatewayRecords
 from nodes.core.ledger import Account, post_to
 from nodes.core.models import IdempotencyKey, Kind, Outcome
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import BankRecords, GatewayRecords
 from nodes.core.settlement import Positions, check_positions, sum_paid_in
 from nodes.telemetry.archives import read_log
 from nodes.wire.codec import positions_from_proto
-from orchestrator.admin.audit import make_receipt, read_stopped
 from orchestrator.admin.client import connect_gateway
+from orchestrator.admin.money.audit import make_receipt, read_stopped
 from orchestrator.lab.harness import kinds
 from orchestrator.lab.harness.checkout_model import CheckoutModel
 from orchestrator.lab.harness.cluster import ClusterHandle

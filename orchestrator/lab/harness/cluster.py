@@ -45,7 +45,7 @@ from nodes.control.node_status import NodeStatus
 from nodes.core.process_names import GATEWAY
 from nodes.security.passwords import hash_password
 from orchestrator.admin.client import connect_member
-from orchestrator.admin.status import describe_nodes
+from orchestrator.admin.monitoring.status import describe_nodes
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.field_types import SUPERVISED
 from orchestrator.config.ledger import EXAMPLE
@@ -55,10 +55,10 @@ from orchestrator.config.ports import reserve_port
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_users
 from orchestrator.output.errors import sigterm_as_ctrl_c
-from orchestrator.supervisor.down import stop_cluster
+from orchestrator.supervisor.lifecycle.down import stop_cluster
+from orchestrator.supervisor.lifecycle.up import is_settled, join_or_start, prepare
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.process import Lifeline, module_command
-from orchestrator.supervisor.up import is_settled, join_or_start, prepare
 
 FULL_SCAN_TIMEOUT_S = 3600.0
 """For `ClusterHandle.run`, if the command reads the whole history of a long run, as an audit does."""

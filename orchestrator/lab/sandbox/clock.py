@@ -103,7 +103,7 @@ def _wait_for_gateway(sandbox: Sandbox, before: datetime, after: datetime) -> No
 
 def _next_closing_us(sandbox: Sandbox, now: datetime) -> int:
     """Return the Unix time at which the schedule next closes a settlement window."""
-    from nodes.gateway.actions.window_schedule import DAY_S, Schedule, parse_times  # It would slow the start.
+    from nodes.gateway.services.settlement.schedule import DAY_S, Schedule, parse_times  # It would slow the start.
 
     at, every = sandbox.config.settlement.close_at, sandbox.config.settlement.close_every
     schedule = Schedule(parse_times(at)) if at else Schedule(close_every=every or DAY_S)

@@ -31,7 +31,7 @@ from nodes.core.process_names import GATEWAY
 from orchestrator.config.paths import SANDBOX_MARKER, ClusterFolder, init_folder
 from orchestrator.config.ports import assign_free_ports, reserve_port
 from orchestrator.output.errors import sigterm_as_ctrl_c
-from orchestrator.supervisor.down import stop_cluster
+from orchestrator.supervisor.lifecycle.down import stop_cluster
 from orchestrator.supervisor.process import Lifeline, child_environment, module_command
 
 if TYPE_CHECKING:
@@ -241,7 +241,7 @@ def _watch(folder: ClusterFolder, options: SandboxOptions) -> Callable[[], bool]
 def _bring_up(folder: ClusterFolder, lifeline_fd: int) -> "Sandbox":
     """Start the cluster, and return once the gateway has issued the shop's key. Other nodes may take longer."""
     from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.supervisor.up import join_or_start, prepare
+    from orchestrator.supervisor.lifecycle.up import join_or_start, prepare
 
     config = load_config(folder.config)
     join_or_start(folder, lambda: prepare(config), timeout_s=TIMEOUT_S, lifeline_fd=lifeline_fd)

@@ -11,10 +11,10 @@ from typing import Annotated
 import httpx
 from fastapi import Depends, Request
 
-from nodes.common.warning_codes import WarningCode
 from nodes.control.client import Nodes, SupervisorNotRunning, SupervisorTimeout, describe_unready, fetch_nodes
+from nodes.health.status import count_in_doubt, gateway_counters
 from nodes.http_server.problems import Problem
-from nodes.presentation.status import count_in_doubt, gateway_counters
+from nodes.telemetry.warning_codes import WarningCode
 from orchestrator.lab.harness.cluster import ClusterHandle
 
 

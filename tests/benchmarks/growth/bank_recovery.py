@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 
 from interbank import AsyncClient, PaymentOrder, PaymentResult
 from nodes.storage import database_at
-from orchestrator.supervisor.maintenance import bank_stopped
+from orchestrator.supervisor.lifecycle.maintenance import bank_stopped
 from tests.benchmarks.growth.figures import Figure, Settings
 from tests.benchmarks.growth.memory import Cost, run_command
 from tests.benchmarks.growth.operating import cost_figures

@@ -22,14 +22,14 @@ from interbank.models import new_payment_id
 from interbank.money import format_money
 from interbank.names import format_transaction_id
 from nodes.common.errors import CommandError
+from nodes.core.closed_loop.short_references import short_reference
 from nodes.core.models import THE_BANK, Decision, Kind
 from nodes.core.process_names import GATEWAY
-from nodes.core.short_references import short_reference
 from nodes.storage import database_at
-from nodes.web.customers.cookies import till_cookie_name
+from nodes.web.base.cookies import till_cookie_name
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.lab.bench.campus import BANK, MEMBERS, NEEDLE_NAME, NEEDLE_PAYER, STALLS, display_names, till_key
-from orchestrator.supervisor import postgres
+from orchestrator.supervisor.lifecycle import postgres
 from tests.benchmarks.growth.figures import Figure, Settings
 from tests.benchmarks.growth.memory import NodeMemory, describe_largest, run_command
 from tests.benchmarks.growth.operating import MEMORY_TARGET_MB, cost_figures, duration_title

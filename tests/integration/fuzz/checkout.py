@@ -13,9 +13,9 @@ from interbank.v1 import admin_pb2
 from interbank.v1 import checkout_pb2 as pb
 from nodes.core.mandates import charge_of, format_mandate_id, revocation_of, termination_of
 from nodes.core.models import Transaction
-from nodes.core.registry import Merchant
+from nodes.core.users.registry import Merchant
 from nodes.core.validation import format_payment_id
-from nodes.gateway.codecs.checkout import checkout_to_proto
+from nodes.gateway.services.checkout.codec import checkout_to_proto
 from tests.integration.fuzz import history
 
 _GRANTED, _RECEIVED = history.GRANTS

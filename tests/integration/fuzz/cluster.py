@@ -62,21 +62,18 @@ from nodes.bank.connector import LedgerClient
 from nodes.bank.consent import TokenVerifier
 from nodes.bank.engine import BankEngine
 from nodes.bank.service import BankService
-from nodes.core.api_keys import ApiKey
 from nodes.core.consent import fingerprint
 from nodes.core.coordinator import Coordinator, Request
-from nodes.core.hash_chain import HashChain, genesis_head
+from nodes.core.history.hash_chain import HashChain, genesis_head
 from nodes.core.models import Consent, Prepare, Transaction
-from nodes.core.registry import Bank, DeclaredUser, Merchant, RegistryChange
 from nodes.core.roles import Role, Scope
+from nodes.core.users.api_keys import ApiKey
+from nodes.core.users.registry import Bank, DeclaredUser, Merchant, RegistryChange
 from nodes.gateway.access import Access
-from nodes.gateway.actions.funding import Funder
-from nodes.gateway.actions.submitter import Submitter
 from nodes.gateway.auth import passwords
 from nodes.gateway.auth.devices import DeviceTokens
 from nodes.gateway.auth.login_limiter import LoginLimiter
 from nodes.gateway.auth.passkeys import PasskeySettings
-from nodes.gateway.auth.second_approver import ApprovalGate
 from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import GatewayState, Tick
 from nodes.gateway.engine import PaymentEngine
@@ -85,24 +82,27 @@ from nodes.gateway.logs.audit_search import AuditSearch
 from nodes.gateway.monitoring.balance_monitor import BalanceMonitor
 from nodes.gateway.monitoring.status import GatewayStatusReporter
 from nodes.gateway.registry.live import LiveRegistry
-from nodes.gateway.services.accounts import AccountService
-from nodes.gateway.services.activation import ActivationService
-from nodes.gateway.services.admin import AdminService
-from nodes.gateway.services.api_keys import ApiKeyService
-from nodes.gateway.services.bank_registration import BankRegistrationService
-from nodes.gateway.services.bank_statements import BankStatementService
-from nodes.gateway.services.checkout import CheckoutService
-from nodes.gateway.services.customers import CustomerService
-from nodes.gateway.services.feed import FeedService
-from nodes.gateway.services.files import FileService
-from nodes.gateway.services.funding import FundingService
-from nodes.gateway.services.oidc import OidcService
-from nodes.gateway.services.operator import OperatorService
-from nodes.gateway.services.passkeys import PasskeyService
-from nodes.gateway.services.payments import PaymentService
-from nodes.gateway.services.proposals import ProposalService
-from nodes.gateway.services.settlement import SettlementService
-from nodes.gateway.services.webhooks import WebhookService
+from nodes.gateway.services.accounts.service import AccountService
+from nodes.gateway.services.bank_statements.service import BankStatementService
+from nodes.gateway.services.checkout.service import CheckoutService
+from nodes.gateway.services.credentials.activation import ActivationService
+from nodes.gateway.services.credentials.api_keys import ApiKeyService
+from nodes.gateway.services.credentials.oidc import OidcService
+from nodes.gateway.services.credentials.passkeys import PasskeyService
+from nodes.gateway.services.events.service import FeedService
+from nodes.gateway.services.events.webhooks import WebhookService
+from nodes.gateway.services.funding.funder import Funder
+from nodes.gateway.services.funding.service import FundingService
+from nodes.gateway.services.member_banks.registration import BankRegistrationService
+from nodes.gateway.services.operations.service import OperatorService
+from nodes.gateway.services.payments.files import FileService
+from nodes.gateway.services.payments.service import PaymentService
+from nodes.gateway.services.payments.submitter import Submitter
+from nodes.gateway.services.proposals.gate import ApprovalGate
+from nodes.gateway.services.proposals.service import ProposalService
+from nodes.gateway.services.settlement.service import SettlementService
+from nodes.gateway.services.users.enrolment import CustomerService
+from nodes.gateway.services.users.service import AdminService
 from nodes.rpc.clock_service import ClockService
 from nodes.rpc.context import PASSKEY_CREDENTIAL_KEY, Caller, Principal
 from nodes.rpc.health_service import HealthService

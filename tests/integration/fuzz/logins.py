@@ -14,9 +14,9 @@ from jwt.algorithms import ECAlgorithm
 from jwt.utils import base64url_encode
 
 from interbank.v1 import admin_pb2, customer_pb2, oidc_pb2
-from nodes.core.enrolment import enrol
-from nodes.core.providers import Provider
-from nodes.core.registry import ProviderIdentity
+from nodes.core.users.enrolment import enrol
+from nodes.core.users.providers import Provider
+from nodes.core.users.registry import ProviderIdentity
 from nodes.security.id_tokens import verify_id_token
 
 PROVIDER = Provider("HDFC", "https://id.example", "payments")

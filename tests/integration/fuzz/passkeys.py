@@ -8,7 +8,7 @@ from fido2 import cbor
 from fido2.utils import websafe_decode, websafe_encode
 
 from interbank.v1 import passkey_pb2
-from nodes.core.passkeys import Passkey, passkey_host
+from nodes.core.users.passkeys import Passkey, passkey_host
 from nodes.security import webauthn
 from tests.integration.fuzz.mutation import change_bytes
 from tests.support.authenticator import Authenticator

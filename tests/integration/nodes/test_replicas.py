@@ -33,7 +33,7 @@ from interbank.v1 import (
 from interbank.v1 import payment_pb2 as pb
 from nodes.audit.remote import download_ledger
 from nodes.core.limits import UserLimits
-from nodes.core.registry import Bank
+from nodes.core.users.registry import Bank
 from nodes.storage import database_at
 from orchestrator.admin.client import AdminClient
 from orchestrator.config.ports import reserve_port

@@ -12,7 +12,7 @@ import pytest
 from interbank import ClientError, Unavailable
 from interbank.v1 import payment_pb2
 from interbank.v1 import settlement_pb2 as pb
-from nodes.core.registry import Bank
+from nodes.core.users.registry import Bank
 from tests.support.load import ROUTES, Load
 from tests.support.logs import read_lines
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes

@@ -12,7 +12,7 @@ from interbank.names import PeerKind, parse_transaction_id
 from interbank.v1 import api_key_pb2, api_key_pb2_grpc, checkout_pb2, checkout_pb2_grpc, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.clock import ADVANCE_FILE_NAME
-from nodes.gateway.queries.undo import undo_id
+from nodes.gateway.services.tills.undo import undo_id
 from tests.support.failpoints import held_at
 from tests.support.running_nodes import DEADLINE_S, RunningNodes, UserClient
 from tests.support.timing import wait_until

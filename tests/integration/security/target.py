@@ -23,7 +23,7 @@ from interbank.tls import TlsFiles
 from interbank.v1 import bank_pb2, operator_pb2, payment_pb2
 from nodes.core.consent import fingerprint
 from nodes.core.models import Consent, DecisionMessage, Prepare
-from nodes.core.registry import Merchant
+from nodes.core.users.registry import Merchant
 from nodes.security.signing_keys import public_key_to_pem
 from nodes.wire.codec import decisions_to_proto, prepares_to_proto
 from tests.support.authenticator import read_challenge

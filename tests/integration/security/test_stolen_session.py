@@ -24,8 +24,8 @@ from interbank.api_key_format import api_key_id
 from interbank.names import PeerKind
 from interbank.v1 import checkout_pb2, feed_pb2, payment_pb2, replica_pb2
 from interbank.v1.feed_pb2_grpc import FeedServiceStub
-from nodes.core.registry import Merchant
 from nodes.core.roles import Role
+from nodes.core.users.registry import Merchant
 from nodes.rpc.context import FORWARDED_FOR_KEY, PASSKEY_CREDENTIAL_KEY
 from nodes.rpc.errors import STATUS_KEY
 from nodes.rpc.interceptors.access_control import load_access_rules

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Coordinator, Decided, Request
-from nodes.core.hash_chain import HashChain, genesis_head
+from nodes.core.history.hash_chain import HashChain, genesis_head
 from nodes.core.ledger import Account, Hold, Ledger
 from nodes.core.models import AttemptKey, DecisionMessage, Outcome, Prepare, Reason, Transaction, Vote, VoteKind
 from nodes.core.participant import Participant

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable
 from operator import attrgetter
 from typing import NamedTuple
 
-from nodes.core.hash_chain import ChainPage
+from nodes.core.history.hash_chain import ChainPage
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
 from nodes.core.models import Decision, IdempotencyKey
 from nodes.storage.gateway_changes import GatewayChanges

@@ -4,7 +4,7 @@ import apsw
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nodes.core.hash_chain import ChainPage
+from nodes.core.history.hash_chain import ChainPage
 from nodes.core.ledger import Account, Entry, Hold, LedgerChanges
 from nodes.core.models import Decision, Outcome, Reason, Transaction
 from nodes.storage.gateway_changes import GatewayChanges

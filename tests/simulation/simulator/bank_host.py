@@ -22,7 +22,7 @@ from nodes.core.settlement import clearing_of
 from nodes.gateway.banks import handshake, readmission
 from nodes.gateway.banks.readmission import BankBusy, LedgerDiffers, LedgerSummary
 from nodes.gateway.batch import GatewayState
-from nodes.gateway.services.bank_registration import BankRegistrationService
+from nodes.gateway.services.member_banks.registration import BankRegistrationService
 from nodes.rpc.errors import Unavailable
 from tests.simulation.simulator.bank import compare
 from tests.simulation.simulator.disk import Disk

@@ -1,7 +1,7 @@
 """Banks that falsely claim, in a handshake, that the gateway has lost records (I36)."""
 
 from interbank.v1 import bank_pb2 as pb
-from nodes.core.hash_chain import PROOF_FIELDS, ChainHead
+from nodes.core.history.hash_chain import PROOF_FIELDS, ChainHead
 from nodes.core.models import AttemptKey
 from nodes.gateway.banks.handshake import Challenge
 from nodes.gateway.banks.head_proofs import HeadProofs

@@ -15,8 +15,8 @@ from enum import Enum
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from nodes.core.lease import Lease
 from nodes.core.models import Decision
+from nodes.core.replication.lease import Lease
 from nodes.storage.errors import LeaseLost
 from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.network import GATEWAY

@@ -29,11 +29,11 @@ from nodes.core.models import (
 from nodes.core.settlement import Debt, Window
 from nodes.core.validation import format_payment_id
 from nodes.gateway import batch as gateway_batch
-from nodes.gateway.actions import expiry
 from nodes.gateway.banks.handshake import Challenge
 from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.payments import expiry
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from nodes.wire.codec import head_from_proto
 from tests.simulation.simulator.bank import PROOFS, compare

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from interbank.connector import Answer, Posting, Refusal, Transfer
-from nodes.core import outbox
-from nodes.core.outbox import Follow
-from nodes.core.own_ledger import Call, Completion, Lookup
+from nodes.core.own_ledger import outbox
+from nodes.core.own_ledger.outbox import Follow
+from nodes.core.own_ledger.participant import Call, Completion, Lookup
 from tests.simulation.simulator.network import USERS
 from tests.simulation.simulator.own_ledger_checks import LedgerChecks
 from tests.support.memory_ledger import MemoryLedger

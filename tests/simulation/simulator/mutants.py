@@ -28,38 +28,38 @@ from nodes.core import (
     consent,
     coordinator,
     follow_ons,
-    hash_chain,
     heuristic,
     ledger,
     mandates,
-    own_ledger,
     participant,
     payment_requests,
     settlement,
-    transfers,
 )
-from nodes.core import outbox as ledger_outbox
 from nodes.core.clocks import ClockCheck
 from nodes.core.coordinator import Coordinator
-from nodes.core.hash_chain import HashChain
-from nodes.core.lease import LeaseTimer
+from nodes.core.history import hash_chain
+from nodes.core.history.hash_chain import HashChain
 from nodes.core.ledger import Ledger
 from nodes.core.limits import Limiter
 from nodes.core.models import Decision
-from nodes.core.own_ledger import OwnLedgerParticipant
+from nodes.core.own_ledger import outbox as ledger_outbox
+from nodes.core.own_ledger import participant as own_ledger
+from nodes.core.own_ledger import transfers
+from nodes.core.own_ledger.participant import OwnLedgerParticipant
 from nodes.core.participant import Participant
+from nodes.core.replication.lease import LeaseTimer
 from nodes.core.settlement import Debt, Window, Windows
 from nodes.core.totals import Totals
 from nodes.gateway import batch as gateway_batch
 from nodes.gateway import engine
-from nodes.gateway.actions import expiry
 from nodes.gateway.banks import handshake, readmission, stream
 from nodes.gateway.banks.barrier import SnapshotBarrier
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.gateway.banks.stream import BankStream
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services import bank_registration
+from nodes.gateway.services.member_banks import registration as bank_registration
+from nodes.gateway.services.payments import expiry
 from nodes.storage import gateway_rows
 from nodes.storage.sqlite import gateway as gateway_store
 from nodes.storage.sqlite import history_index, tables

@@ -8,7 +8,7 @@ from msgspec import json
 from msgspec.structs import replace
 
 from interbank.outbox import OutboxState
-from nodes.core.hash_chain import ChainHead, genesis_head
+from nodes.core.history.hash_chain import ChainHead, genesis_head
 from nodes.core.ledger import Account, AccountStatus, Entry, Hold
 from nodes.core.models import AttemptKey, Decision, Kind, MandateTerms, Outcome, Reason, RequestTerms, Transaction
 from nodes.core.totals import Flows

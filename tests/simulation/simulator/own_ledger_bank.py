@@ -12,9 +12,10 @@ from nodes.bank import batch as bank_batch
 from nodes.bank import reconciliation
 from nodes.bank.batch import BankState, Query, Received, Response, StreamOpened
 from nodes.bank.connector import LedgerError
-from nodes.core import outbox, own_ledger
-from nodes.core.outbox import Follow
-from nodes.core.own_ledger import Call, Completion
+from nodes.core.own_ledger import outbox
+from nodes.core.own_ledger import participant as own_ledger
+from nodes.core.own_ledger.outbox import Follow
+from nodes.core.own_ledger.participant import Call, Completion
 from nodes.storage.sqlite.bank import SqliteBankStore
 from tests.simulation.simulator.bank import Bank
 from tests.simulation.simulator.disk import Disk

@@ -1,6 +1,6 @@
 """Checks a bank with its own ledger: each transfer, each call, each vote, and the balances in the end.
 
-What a transaction must do in the ledger is stated again here, without `nodes.core.transfers`.
+What a transaction must do in the ledger is stated again here, without `nodes.core.own_ledger.transfers`.
 """
 
 from collections import Counter
@@ -13,11 +13,12 @@ from msgspec import json
 from interbank import connector
 from interbank.connector import CLEARING, SETTLEMENT, SUSPENSE, UNAPPLIED, Transfer
 from nodes.bank.batch import Received, Response, StreamOpened
-from nodes.core import outbox, own_ledger
 from nodes.core.ledger import Entry, Hold
 from nodes.core.models import AttemptKey, Kind, Prepare, Reason, Transaction, Vote, VoteKind
-from nodes.core.outbox import Follow, Row
-from nodes.core.own_ledger import Call, Completion, Lookup
+from nodes.core.own_ledger import outbox
+from nodes.core.own_ledger import participant as own_ledger
+from nodes.core.own_ledger.outbox import Follow, Row
+from nodes.core.own_ledger.participant import Call, Completion, Lookup
 from tests.simulation.simulator import rules
 from tests.simulation.simulator.bank_checks import BankBatchChecks
 from tests.simulation.simulator.disk import Disk

@@ -10,8 +10,8 @@ from interbank.connector import CLEARING, SUSPENSE, Status
 from nodes.core.consent import fingerprint
 from nodes.core.follow_ons import capture_of, refund_of
 from nodes.core.models import Consent, Kind, Transaction
-from nodes.core.outbox import Follow
-from nodes.core.own_ledger import Lookup
+from nodes.core.own_ledger.outbox import Follow
+from nodes.core.own_ledger.participant import Lookup
 from tests.simulation.simulator.events import ALWAYS, SOMETIMES, BaseEvents, Event, WeightedEvent
 from tests.simulation.simulator.gateway import TIMEOUT_MS
 from tests.simulation.simulator.institution import Institution, OpenCall

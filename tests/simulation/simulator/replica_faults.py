@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from nodes.core.lease import Lease
+from nodes.core.replication.lease import Lease
 from nodes.storage.errors import LeaseLost
 from tests.simulation.simulator.events import ALWAYS, SOMETIMES, BaseEvents, WeightedEvent
 from tests.simulation.simulator.gateway import Call, Gateway

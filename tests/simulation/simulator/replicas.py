@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from nodes.core.lease import Lease, LeaseTimer
+from nodes.core.replication.lease import Lease, LeaseTimer
 from nodes.storage.errors import LeaseLost
 from tests.simulation.simulator.bank import Bank
 from tests.simulation.simulator.database import Connection, Server

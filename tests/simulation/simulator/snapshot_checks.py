@@ -13,7 +13,7 @@ from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_batch
 from nodes.bank.snapshot import AccountsSnapshot
 from nodes.core import settlement
-from nodes.core.hash_chain import ChainHead
+from nodes.core.history.hash_chain import ChainHead
 from nodes.core.ledger import Entry
 from nodes.core.models import Decision, IdempotencyKey
 from nodes.core.settlement import Clearing

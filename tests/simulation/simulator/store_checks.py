@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from nodes.bank import batch as bank_batch
 from nodes.bank.batch import BankState
-from nodes.core.hash_chain import EntryContent, PeerCheckpoint, extend_chain, genesis_head
+from nodes.core.history.hash_chain import EntryContent, PeerCheckpoint, extend_chain, genesis_head
 from nodes.core.ledger import LedgerChanges
 from nodes.core.models import Decision, Kind, Outcome, Reason
 from nodes.gateway import batch as gateway_batch

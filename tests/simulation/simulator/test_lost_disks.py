@@ -13,8 +13,8 @@ from interbank.blocking import run_without_loop
 from nodes.bank.batch import load_state
 from nodes.bank.roll_forward import complete_until, explain_staleness, roll_forward
 from nodes.bank_history.reader import BankHistory
+from nodes.core.history.records import ClientReceipt
 from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason
-from nodes.core.records import ClientReceipt
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Connected, begin_epoch
 from nodes.storage.sqlite.bank import SqliteBankStore

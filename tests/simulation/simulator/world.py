@@ -19,10 +19,11 @@ from nodes.bank import batch as bank_batch
 from nodes.bank import reconciliation
 from nodes.bank import service as bank_service
 from nodes.bank import snapshot as accounts_snapshot
-from nodes.core import ledger, participant, registry
-from nodes.core.hash_chain import HashChain
+from nodes.core import ledger, participant
+from nodes.core.history.hash_chain import HashChain
 from nodes.core.limits import UserLimits
 from nodes.core.roles import Role
+from nodes.core.users import registry
 from nodes.gateway import batch as gateway_batch
 from nodes.gateway import engine
 from nodes.gateway.banks import handshake, stream

@@ -9,15 +9,15 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from interbank.names import Identity, PeerKind
 from interbank.v1 import admin_pb2 as pb
 from nodes.common.tasks import cancel_all
-from nodes.core.registry import Bank, DeclaredUser
 from nodes.core.roles import Role
+from nodes.core.users.registry import Bank, DeclaredUser
 from nodes.gateway.access import Access
-from nodes.gateway.actions.submitter import Submitter
 from nodes.gateway.auth.devices import DeviceTokens
 from nodes.gateway.auth.passkeys import PasskeySettings
 from nodes.gateway.batch import begin_epoch
 from nodes.gateway.registry.live import LiveRegistry
-from nodes.gateway.services.admin import AdminService
+from nodes.gateway.services.payments.submitter import Submitter
+from nodes.gateway.services.users.service import AdminService
 from nodes.rpc.context import Caller, set_caller
 from nodes.security.passwords import hash_password
 from nodes.security.signing_keys import TokenKeys

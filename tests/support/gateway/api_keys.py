@@ -6,7 +6,7 @@ import pytest
 
 from interbank.v1 import api_key_pb2 as pb
 from nodes.core.roles import Role
-from nodes.gateway.services.api_keys import ApiKeyService
+from nodes.gateway.services.credentials.api_keys import ApiKeyService
 from nodes.rpc.context import Principal, forwarded_host, set_caller
 from nodes.rpc.errors import Unauthenticated
 from tests.support.gateway.administered import caller

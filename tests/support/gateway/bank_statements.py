@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from nodes.core.top_up import reference_of
+from nodes.core.closed_loop.top_up import reference_of
 from nodes.storage.registry_change import store_registry_change
 
 IBAN = "DE89370400440532013000"

@@ -17,11 +17,11 @@ from interbank.v1 import (
     payment_pb2,
 )
 from nodes.gateway.auth.passkeys import PasskeyRequired
-from nodes.gateway.services.accounts import AccountService
-from nodes.gateway.services.activation import ActivationService
-from nodes.gateway.services.api_keys import ApiKeyService
-from nodes.gateway.services.files import FileService
-from nodes.gateway.services.passkeys import PasskeyService
+from nodes.gateway.services.accounts.service import AccountService
+from nodes.gateway.services.credentials.activation import ActivationService
+from nodes.gateway.services.credentials.api_keys import ApiKeyService
+from nodes.gateway.services.credentials.passkeys import PasskeyService
+from nodes.gateway.services.payments.files import FileService
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import RpcError
 from tests.support.authenticator import Authenticator

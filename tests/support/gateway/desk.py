@@ -15,15 +15,15 @@ from interbank.v1.payment_pb2 import TRANSACTION_KIND_DEPOSIT
 from nodes.common.tasks import cancel_all
 from nodes.core.models import Reason, Vote, VoteKind
 from nodes.core.roles import Role
-from nodes.gateway.actions.funding import Funder
-from nodes.gateway.auth.second_approver import ApprovalGate
-from nodes.gateway.services.accounts import AccountService
-from nodes.gateway.services.api_keys import ApiKeyService
-from nodes.gateway.services.bank_statements import BankStatementService
-from nodes.gateway.services.funding import FundingService
-from nodes.gateway.services.operator import OperatorService
-from nodes.gateway.services.proposals import AwaitingApproval, ProposalService
-from nodes.gateway.services.settlement import SettlementService
+from nodes.gateway.services.accounts.service import AccountService
+from nodes.gateway.services.bank_statements.service import BankStatementService
+from nodes.gateway.services.credentials.api_keys import ApiKeyService
+from nodes.gateway.services.funding.funder import Funder
+from nodes.gateway.services.funding.service import FundingService
+from nodes.gateway.services.operations.service import OperatorService
+from nodes.gateway.services.proposals.gate import ApprovalGate
+from nodes.gateway.services.proposals.service import AwaitingApproval, ProposalService
+from nodes.gateway.services.settlement.service import SettlementService
 from nodes.rpc.context import set_caller
 from nodes.rpc.interceptors.base import Call, current_call
 from nodes.wire.codec import votes_to_proto

@@ -1,7 +1,7 @@
 """What the gateway's tests share: a caller, and short ways to drive an engine and to fill a store."""
 
 from interbank.names import Identity, PeerKind
-from nodes.core.hash_chain import HashChain
+from nodes.core.history.hash_chain import HashChain
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Caller, Principal
 from nodes.storage.gateway_changes import GatewayChanges

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 from interbank.names import Identity, PeerKind
 from interbank.v1 import api_key_pb2, customer_pb2, oidc_pb2
 from nodes.core.roles import Role
-from nodes.gateway.services.api_keys import ApiKeyService
-from nodes.gateway.services.customers import CustomerService
-from nodes.gateway.services.oidc import OidcService
+from nodes.gateway.services.credentials.api_keys import ApiKeyService
+from nodes.gateway.services.credentials.oidc import OidcService
+from nodes.gateway.services.users.enrolment import CustomerService
 from nodes.rpc.context import Caller, Principal, set_caller
 from tests.support.fake_provider import CLIENT_ID, FakeProvider
 from tests.support.gateway.administered import BANKS, Administered, entry

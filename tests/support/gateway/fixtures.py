@@ -57,7 +57,7 @@ async def store(open_store):
 @pytest.fixture
 async def administered(store, monkeypatch):
     """Return a gateway that has not been started, and accepts cheap password hashes."""
-    monkeypatch.setattr("nodes.gateway.codecs.admin.validate_password_hash", lambda _: None)
+    monkeypatch.setattr("nodes.gateway.services.users.codec.validate_password_hash", lambda _: None)
     gateway = Administered(store)
     yield gateway
     await gateway.close()

@@ -7,8 +7,8 @@ from uuid import uuid4
 from interbank.v1 import admin_pb2, bank_pb2, checkout_pb2, payment_pb2
 from nodes.core.models import Reason, Vote, VoteKind
 from nodes.gateway.banks.handshake import Challenge
-from nodes.gateway.services.checkout import CheckoutService
-from nodes.gateway.services.payments import PaymentService
+from nodes.gateway.services.checkout.service import CheckoutService
+from nodes.gateway.services.payments.service import PaymentService
 from nodes.rpc.context import set_caller
 from nodes.wire.codec import votes_to_proto
 from tests.support.gateway.administered import BANKS, caller, hash_cheaply

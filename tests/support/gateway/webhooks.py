@@ -12,8 +12,8 @@ from interbank.v1 import feed_pb2
 from interbank.v1 import webhook_pb2 as pb
 from nodes.common.clock import clock
 from nodes.core.models import Decision, Outcome, Reason, Transaction
-from nodes.gateway.services.feed import FeedService
-from nodes.gateway.services.webhooks import WebhookService
+from nodes.gateway.services.events.service import FeedService
+from nodes.gateway.services.events.webhooks import WebhookService
 from nodes.http_api.webhook_sender import new_secret
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import RpcError

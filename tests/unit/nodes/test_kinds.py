@@ -17,15 +17,15 @@ from nodes import storage
 from nodes.core import follow_ons, kinds, ledger, payment_requests
 from nodes.core.kinds import TRAITS, names_of
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, THE_BANK, Kind, Outcome
-from nodes.gateway.actions import expiry
-from nodes.gateway.codecs import checkout as checkout_codec
-from nodes.gateway.codecs.payments import payment_to_proto
-from nodes.gateway.queries import events, views
+from nodes.gateway.services.checkout import codec as checkout_codec
+from nodes.gateway.services.events import feed as events
+from nodes.gateway.services.payments import expiry, views
+from nodes.gateway.services.payments.codec import payment_to_proto
 from nodes.presentation import explain
 from nodes.storage.kind_conditions import IS_NOT_REQUEST, IS_OPEN, sql_list
-from nodes.web.customers.pages import load_templates
-from nodes.web.staff import accounts as account_pages
-from orchestrator.cli import accounts as account_commands
+from nodes.web.base.pages import load_templates
+from nodes.web.staff.money import accounts as account_pages
+from orchestrator.cli.money import accounts as account_commands
 from orchestrator.lab.harness import checker
 from orchestrator.lab.harness import kinds as harness
 from orchestrator.shell import rendering
@@ -113,7 +113,7 @@ def test_the_gateway_orders_each_of_its_own_kinds_when_it_is_due():
     due = [decision(1, kind=kind, reference=(bytes(16), "bob")).transaction for kind in expiry._ENDINGS]
     ordered = {expiry._ENDINGS[original.kind](original, 0).kind for original in due}
     assert ordered == kinds.ORDERED_BY_GATEWAY, (
-        "update nodes/gateway/actions/expiry.py and nodes/storage/gateway_rows.py"
+        "update nodes/gateway/services/payments/expiry.py and nodes/storage/gateway_rows.py"
     )
 
 
@@ -172,7 +172,7 @@ def test_a_customer_can_subscribe_to_the_events_of_a_kind(kind):
     decisions = example(kind), example(kind, Outcome.DECLINED)
     types = {position.type for decided in decisions for position in events._positions(decided, "bob")}
     assert types - {""} <= client_models.EVENT_TYPES, (
-        "update EVENT_TYPES in client/interbank/models.py, or _TYPES in nodes/gateway/queries/events.py"
+        "update EVENT_TYPES in client/interbank/models.py, or _TYPES in nodes/gateway/services/events/feed.py"
     )
 
 
@@ -200,7 +200,7 @@ def test_the_explanation_of_a_kind_mentions_an_amount_only_if_it_has_one(kind):
 
 @for_kinds(TRAITS)
 def test_the_pages_have_a_badge_for_a_committed_kind(kind):
-    """If this fails, add a word to the macro ``state`` in nodes/web/customers/templates/parts.html.j2."""
+    """If this fails, add a word to the macro ``state`` in nodes/web/base/templates/parts.html.j2."""
     assert "badge" in macros("parts.html.j2").state(view_of(kind, BY_OPERATOR))
 
 
@@ -213,7 +213,7 @@ def test_the_pages_summarize_a_kind_for_customers(kind):
 @for_kinds(ACCOUNT_CHANGES)
 def test_an_operator_can_order_a_change_of_an_account(kind):
     verb = "withdraw" if kind is Kind.WITHDRAWAL else kind.name.lower()
-    assert verb in account_commands.account.commands, "add a command to orchestrator/cli/accounts.py"
+    assert verb in account_commands.account.commands, "add a command to orchestrator/cli/money/accounts.py"
     assert verb in get_args(account_pages._Change.model_fields["verb"].annotation), "add it to the console's form"
     for template, key in (("accounts_details.html.j2", verb), ("accounts_receipt.html.j2", kind.name.lower())):
         assert f'"{key}":' in TEMPLATES.loader.get_source(TEMPLATES, template)[0], f"add its text to {template}"

@@ -1,9 +1,9 @@
 """A bank with its own ledger: slow calls, a faulty connector and corrections."""
 
 from interbank.connector import CLEARING
-from nodes.core import own_ledger
 from nodes.core.follow_ons import capture_of, refund_of, void_of
 from nodes.core.mandates import revocation_of
+from nodes.core.own_ledger import participant as own_ledger
 from tests.simulation.simulator.gateway import TIMEOUT_MS, Gateway
 from tests.simulation.simulator.institution import Institution
 from tests.simulation.simulator.network import GATEWAY

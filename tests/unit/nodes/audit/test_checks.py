@@ -4,11 +4,11 @@ import pytest
 from msgspec.structs import replace
 
 from interbank.blocking import run_without_loop
-from nodes.core.hash_chain import ChainHead, HashChain
 from nodes.core.heuristic import Resolution, heuristic_decision
+from nodes.core.history.hash_chain import ChainHead, HashChain
+from nodes.core.history.records import RECORDS_PAGE, ClientReceipt
 from nodes.core.ledger import Hold
 from nodes.core.models import Outcome
-from nodes.core.records import RECORDS_PAGE, ClientReceipt
 from nodes.storage import database_at
 from nodes.storage.gateway_changes import GatewayChanges
 from tests.support.databases import alter, flip_bit, rehash_chain

@@ -14,7 +14,7 @@ from nodes.audit.remote import download_ledger
 from nodes.audit.service import BankAuditService, StatePage
 from nodes.bank.engine import BankEngine
 from nodes.bank.service import BankService
-from nodes.core.hash_chain import ChainPage
+from nodes.core.history.hash_chain import ChainPage
 from nodes.rpc.errors import FailedPrecondition
 from nodes.storage import database_at
 from nodes.storage.errors import NotInChain

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import audit
 from nodes.core.follow_ons import capture_of, refund_of
-from nodes.core.hash_chain import ChainHead
+from nodes.core.history.hash_chain import ChainHead
+from nodes.core.history.records import BankRecords, Chain, ClientReceipt, GatewayRecords
 from nodes.core.models import Decision, Outcome, Reason
-from nodes.core.records import BankRecords, Chain, ClientReceipt, GatewayRecords
 from nodes.storage.errors import NotInChain
 from nodes.storage.sqlite import reader
 from tests.simulation.simulator.mutation import applied

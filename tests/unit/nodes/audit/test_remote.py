@@ -11,11 +11,11 @@ from interbank.v1 import bank_pb2, operator_pb2
 from nodes.audit.checks import audit
 from nodes.audit.remote import read_snapshot
 from nodes.audit.service import StatePage
-from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint
 from nodes.core.heuristic import Resolution
+from nodes.core.history.hash_chain import ChainHead, ChainPage, PeerCheckpoint
+from nodes.core.history.records import Recovery, RegisteredFile
 from nodes.core.ledger import Account, Entry
 from nodes.core.models import Outcome, Reason
-from nodes.core.records import Recovery, RegisteredFile
 from nodes.core.settlement import Window
 
 ENTRY = Entry(bytes(16), "alice", 1, 1, Outcome.COMMITTED, Reason.NONE, 7, "alice", "bob", 5, "INR")

@@ -19,10 +19,10 @@ from nodes.audit.service import (
     SnapshotState,
     StatePage,
 )
-from nodes.core.hash_chain import ChainHead, ChainPage, PeerCheckpoint
+from nodes.core.history.hash_chain import ChainHead, ChainPage, PeerCheckpoint
+from nodes.core.history.records import RECORDS_PAGE, RegisteredFile, StoredPassword
 from nodes.core.ledger import Hold
 from nodes.core.models import Contradiction
-from nodes.core.records import RECORDS_PAGE, RegisteredFile, StoredPassword
 from nodes.core.settlement import Window
 from nodes.rpc.errors import RpcError
 from nodes.storage.gateway_changes import GatewayChanges

@@ -5,8 +5,8 @@ import tracemalloc
 import pytest
 
 from nodes.audit.checks import audit
-from nodes.core.hash_chain import EntryContent, PeerCheckpoint, extend_chain, genesis_head
-from nodes.core.records import BankRecords, Chain, GatewayRecords
+from nodes.core.history.hash_chain import EntryContent, PeerCheckpoint, extend_chain, genesis_head
+from nodes.core.history.records import BankRecords, Chain, GatewayRecords
 
 ROUNDS = 2_000
 

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.bank.batch import Received, process_batch
-from nodes.core.hash_chain import ChainHead
+from nodes.core.history.hash_chain import ChainHead
 from nodes.core.models import DecisionMessage, Reason, VoteKind
 from tests.support.prepares import make_prepare
 

@@ -13,8 +13,8 @@ from interbank.connector import SUSPENSE, Account, Answer, Posting, Transfer
 from interbank.deadlines import deadlines
 from nodes.bank import connector
 from nodes.bank.connector import LedgerClient
-from nodes.core.outbox import PAGE, Follow
-from nodes.core.own_ledger import Lookup
+from nodes.core.own_ledger.outbox import PAGE, Follow
+from nodes.core.own_ledger.participant import Lookup
 
 FIRST, SECOND = (Transfer(digit * 32, "alice", SUSPENSE, 5, "INR", "a reference") for digit in "12")
 ALICE = Account("alice", "INR", "active", 10, 10)

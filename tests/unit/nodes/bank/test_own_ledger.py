@@ -168,7 +168,7 @@ async def test_a_debit_on_which_the_connector_always_raises_is_no_difference_and
     ledger.transfer = lambda items: (
         lose(items) if any(each.amount_minor == 13 for each in items) else transfer(items)
     )
-    monkeypatch.setattr("nodes.core.own_ledger.BACKLOG_MAX", 1)
+    monkeypatch.setattr("nodes.core.own_ledger.participant.BACKLOG_MAX", 1)
     await node.begin(payment(13))
     await until(lambda: node.status.error)
     assert await node.reconcile() == await node.reconcile(correct=True) == {}

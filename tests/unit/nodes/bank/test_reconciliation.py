@@ -17,10 +17,10 @@ from nodes.bank.connector import LedgerClient, LedgerError
 from nodes.bank.reconciliation import NotApproved, reconcile, wait_for_corrections
 from nodes.bank.recover import recover_ledger
 from nodes.bank_history.reader import BankHistory
-from nodes.core import outbox
-from nodes.core.hash_chain import HashChain
+from nodes.core.history.hash_chain import HashChain
 from nodes.core.models import Decision, Outcome, Reason
-from nodes.core.own_ledger import Lookup
+from nodes.core.own_ledger import outbox
+from nodes.core.own_ledger.participant import Lookup
 from nodes.gateway.banks.readmission import order_rebuild
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import FailedPrecondition, Unavailable

@@ -12,7 +12,7 @@ from nodes.bank import engine as engine_module
 from nodes.bank import service as service_module
 from nodes.bank.batch import Received, open_accounts, process_batch
 from nodes.bank.service import BankService, merge_responses
-from nodes.core.hash_chain import ChainPage
+from nodes.core.history.hash_chain import ChainPage
 from nodes.core.ledger import Account, LedgerChanges
 from nodes.core.models import DecisionMessage, Kind
 from nodes.core.validation import EPOCH_MAX

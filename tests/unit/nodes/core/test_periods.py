@@ -12,8 +12,8 @@ from nodes.core import mandates
 from nodes.core.consent import fingerprint
 from nodes.core.coordinator import IdempotencyConflict
 from nodes.core.models import Consent, Kind, MandateTerms, Period, Prepare, Reason, Transaction
-from nodes.core.passkeys import digest_transaction
 from nodes.core.payment_requests import approval_of, request_paid_by
+from nodes.core.users.passkeys import digest_transaction
 from nodes.core.validation import ProtocolError, validate_prepares
 from nodes.wire.codec import prepares_from_proto, prepares_to_proto
 from tests.support.checkout import TERMS, approval, charge, grant, reason_of, request, time_us

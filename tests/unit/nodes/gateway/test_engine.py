@@ -8,11 +8,12 @@ from msgspec.structs import replace
 
 from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
-from nodes.common.commit_delay import CommitDelay
+from nodes.common.scheduling.commit_delay import CommitDelay
 from nodes.common.tasks import cancel_all
 from nodes.core.coordinator import Request
-from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.heuristic import Resolution
+from nodes.core.history.hash_chain import ChainHead, PeerCheckpoint
+from nodes.core.history.records import RECORDS_LOST
 from nodes.core.models import (
     AttemptKey,
     Consent,
@@ -24,7 +25,6 @@ from nodes.core.models import (
     Vote,
     VoteKind,
 )
-from nodes.core.records import RECORDS_LOST
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks.handshake import Challenge
 from nodes.gateway.batch import begin_epoch

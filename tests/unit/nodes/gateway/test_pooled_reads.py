@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from nodes.common.read_scheduler import Reader, current_reader
+from nodes.common.scheduling.read_scheduler import Reader, current_reader
 from nodes.common.tasks import cancel_all
 from nodes.core.process_names import GATEWAY
 from nodes.gateway.batch import begin_epoch

@@ -12,9 +12,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodes.common.outgoing_proxy import Proxy
 from nodes.http_api import webhook_client
 from nodes.http_api.webhook_client import ForbiddenUrl, Reply, WebhookClient
+from nodes.security.outgoing_proxy import Proxy
 from tests.support.timing import run_ready_tasks
 from tests.support.tinyproxy import CREDENTIALS, tinyproxy
 from tests.support.tools import require_programs

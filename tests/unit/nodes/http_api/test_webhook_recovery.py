@@ -91,7 +91,7 @@ def location(request, tmp_path):
 
 @pytest.fixture
 async def site(location, monkeypatch):
-    monkeypatch.setattr("nodes.gateway.codecs.admin.validate_password_hash", lambda _: None)
+    monkeypatch.setattr("nodes.gateway.services.users.codec.validate_password_hash", lambda _: None)
     monkeypatch.setattr(webhook_sender, "_SYNCHRONIZE_S", 0.01)
     await (site := Site(None)).open(location)
     await site.change("create", cursor=await site.pay("before"), secret=SECRET)

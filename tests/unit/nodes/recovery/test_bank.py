@@ -10,10 +10,10 @@ from interbank.blocking import run_without_loop
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Coordinator, Request
-from nodes.core.hash_chain import HashChain
 from nodes.core.heuristic import Resolution
+from nodes.core.history.hash_chain import HashChain
+from nodes.core.history.replay import RecoveryError
 from nodes.core.models import BY_OPERATOR, THE_BANK, DecisionMessage, Kind, Prepare, Reason, Transaction
-from nodes.core.replay import RecoveryError
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Begin, GatewayState, Voted
 from nodes.storage import database_at

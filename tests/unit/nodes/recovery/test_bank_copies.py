@@ -11,7 +11,7 @@ from nodes.bank.roll_forward import complete_until, explain_staleness, roll_forw
 from nodes.bank_history.reader import BankHistory
 from nodes.core.models import DecisionMessage, Outcome
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
-from orchestrator.admin.audit import CheckpointMismatch, audit_files
+from orchestrator.admin.money.audit import CheckpointMismatch, audit_files
 from tests.support.backups import save_files
 from tests.support.checkout import write_checkout_history
 from tests.support.databases import alter, rehash_chain

@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from interbank.blocking import run_without_loop
 from nodes.core.coordinator import IdempotencyConflict
+from nodes.core.history.replay import RecoveryError
 from nodes.core.models import DecisionMessage, Prepare, Reason
 from nodes.core.payment_requests import cancellation_of
-from nodes.core.replay import RecoveryError
 from nodes.recovery.replay import Heads
 from tests.support.checkout import (
     approval,

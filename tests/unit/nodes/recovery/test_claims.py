@@ -7,10 +7,10 @@ import pytest
 from interbank import Unavailable
 from interbank.blocking import run_without_loop
 from nodes.bank import batch as bank_batch
-from nodes.core.hash_chain import ChainHead
+from nodes.core.history.hash_chain import ChainHead
+from nodes.core.history.replay import RecoveryError
 from nodes.core.ledger import Account
 from nodes.core.models import DecisionMessage, Prepare, Transaction
-from nodes.core.replay import RecoveryError
 from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.recovery.replay import Heads
 from tests.support.commit_logs import Logged

@@ -15,7 +15,7 @@ from orchestrator.cli.recovery_job import job
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.deploy.recovery import recovery_arguments
 from orchestrator.pki.revocation import known_revocations, record_trust, resolve_identity, revoke_all
-from orchestrator.supervisor.planner import node_command
+from orchestrator.supervisor.lifecycle.planner import node_command
 from tests.support.recovery import log_location, logging_commits, open_store, read_truncations
 from tests.support.recovery_site import original as original
 from tests.support.recovery_site import site as site

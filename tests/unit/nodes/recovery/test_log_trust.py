@@ -12,15 +12,15 @@ from msgspec.structs import replace
 
 from nodes.audit.checks import AuditReport
 from nodes.common.errors import ConfigError
-from nodes.core.hash_chain import ChainHead, ChainPage
-from nodes.core.records import LogPosition
+from nodes.core.history.hash_chain import ChainHead, ChainPage
+from nodes.core.history.records import LogPosition
 from nodes.recovery.replay import Heads, examine_logs, next_timeline
 from nodes.storage import commit_log
 from nodes.storage.commit_log import Commit, HeadFile, LogDamaged, LogFault, LogWriter, read_heads, read_log
 from nodes.storage.gateway_changes import RowChange, Session
 from nodes.telemetry.archives import Archiver, list_archives, list_files, open_file
-from orchestrator.admin import audit
-from orchestrator.admin.audit_commit_log import check_commit_log
+from orchestrator.admin.money import audit
+from orchestrator.admin.money.audit_commit_log import check_commit_log
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.pki.hmac_keys import write_hmac_key
 from tests.support.commit_logs import Logged, full_disk

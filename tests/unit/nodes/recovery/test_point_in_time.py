@@ -13,15 +13,18 @@ from interbank import Outbox, OutboxState, PaymentOrder, new_payment_id
 from interbank.blocking import run_without_loop
 from nodes.common.errors import CommandError
 from nodes.core import mandates
-from nodes.core.activation import Activation
-from nodes.core.api_keys import ApiKey, KeyStatus
-from nodes.core.display_names import DisplayName
-from nodes.core.enrolment import enrol, relink
+from nodes.core.history.records import RegisteredFile
+from nodes.core.history.step_back import Repair
 from nodes.core.models import Kind, Reason
 from nodes.core.payment_requests import cancellation_of
-from nodes.core.providers import STAFF
-from nodes.core.records import RegisteredFile
-from nodes.core.registry import (
+from nodes.core.roles import Role, Scope
+from nodes.core.settlement import Debt
+from nodes.core.users.activation import Activation
+from nodes.core.users.api_keys import ApiKey, KeyStatus
+from nodes.core.users.display_names import DisplayName
+from nodes.core.users.enrolment import enrol, relink
+from nodes.core.users.providers import STAFF
+from nodes.core.users.registry import (
     Bank,
     Merchant,
     ProviderIdentity,
@@ -35,21 +38,18 @@ from nodes.core.registry import (
     secure,
     stamp,
 )
-from nodes.core.roles import Role, Scope
-from nodes.core.settlement import Debt
-from nodes.core.step_back import Repair
-from nodes.core.user_plan import plan_overwrite
+from nodes.core.users.user_plan import plan_overwrite
+from nodes.core.users.webhooks import Endpoint
 from nodes.core.validation import format_payment_id
-from nodes.core.webhooks import Endpoint
-from nodes.gateway.codecs.admin import user_to_proto
+from nodes.gateway.services.users.codec import user_to_proto
 from nodes.presentation.users import LINK_EXPIRED, describe_status
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import save_endpoints
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
 from orchestrator.backup.retention import delete_old_backups
-from orchestrator.cli.backup import backup
-from orchestrator.cli.recover import recover, restore
+from orchestrator.cli.backups.backup import backup
+from orchestrator.cli.backups.recover import recover, restore
 from tests.support.checkout import approval, charge, grant, reason_of, request
 from tests.support.every_kind import close, opening, order, settle
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR

@@ -14,7 +14,7 @@ from interbank.blocking import run_without_loop
 from nodes.common.errors import CommandError
 from nodes.core.models import DecisionMessage, Kind, Prepare, Reason, Transaction
 from nodes.core.validation import format_payment_id
-from orchestrator.cli.recover import recover
+from orchestrator.cli.backups.recover import recover
 from tests.support.checkout import reason_of
 from tests.support.databases import alter
 from tests.support.every_kind import close, settle

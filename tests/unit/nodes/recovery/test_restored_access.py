@@ -13,16 +13,16 @@ from interbank.v1.admin_pb2 import APPLY_MODE_ADD, ChangeUserRequest
 from nodes.common.errors import CommandError
 from nodes.core.mandates import revocation_of
 from nodes.core.models import Kind
-from nodes.core.registry import Bank
 from nodes.core.roles import Role
+from nodes.core.users.registry import Bank
 from nodes.gateway.logs.audit_log import PaymentAuditLog
-from nodes.gateway.services.activation import ActivationService
+from nodes.gateway.services.credentials.activation import ActivationService
 from nodes.recovery.access import end_sessions
 from nodes.rpc.errors import FailedPrecondition, NotFound, Unauthenticated
 from nodes.storage import database_at
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.pki.hmac_keys import write_hmac_key
-from orchestrator.supervisor.preflight import explain_missing_databases
+from orchestrator.supervisor.lifecycle.preflight import explain_missing_databases
 from tests.support.backups import folder as folder
 from tests.support.backups import restore_backup, save, saved_keys
 from tests.support.checkout import grant
@@ -84,7 +84,7 @@ async def who_can_log_in(folder, file=FILE):
 
 @pytest.fixture
 def backup(folder, monkeypatch):
-    monkeypatch.setattr("nodes.gateway.codecs.admin.validate_password_hash", lambda _: None)
+    monkeypatch.setattr("nodes.gateway.services.users.codec.validate_password_hash", lambda _: None)
     asyncio.run(start(folder))
     return save(folder)[0]
 
@@ -148,7 +148,7 @@ def test_a_used_link_stays_used_and_an_unused_one_ends(folder, monkeypatch, comm
             except NotFound:
                 return None
 
-    monkeypatch.setattr("nodes.gateway.codecs.admin.validate_password_hash", lambda _: None)
+    monkeypatch.setattr("nodes.gateway.services.users.codec.validate_password_hash", lambda _: None)
     used, unused = (asyncio.run(invite(name)) for name in ("alice", "bob"))
     backup = save(folder)[0]
     assert asyncio.run(use(used)) == "alice"
@@ -274,7 +274,7 @@ def test_names_and_contacts_survive_and_erased_ones_stay_erased(folder, monkeypa
                 await gateway.change(name, **fields)
             return {name: text for name, user in (await gateway.users()).items() if (text := getattr(user, field))}
 
-    monkeypatch.setattr("nodes.gateway.codecs.admin.validate_password_hash", lambda _: None)
+    monkeypatch.setattr("nodes.gateway.services.users.codec.validate_password_hash", lambda _: None)
     old = {field: "Old Quillfeather"}
     asyncio.run(change(alice={field: "Alice Kept"}, bob=old, carol=old, dave=old))
     backup = save(folder)[0]

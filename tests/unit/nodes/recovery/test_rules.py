@@ -7,6 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core.heuristic import Resolution, heuristic_decision
+from nodes.core.history.records import BankRecords, Chain
+from nodes.core.history.replay import RecoveryError, replay
 from nodes.core.ledger import Account, Entry, Hold, Ledger
 from nodes.core.models import (
     LOST_MEMO,
@@ -19,8 +21,6 @@ from nodes.core.models import (
     Transaction,
 )
 from nodes.core.participant import Participant
-from nodes.core.records import BankRecords, Chain
-from nodes.core.replay import RecoveryError, replay
 from nodes.recovery.rules import rebuild_decisions, trace_journals
 
 pytestmark = pytest.mark.slow

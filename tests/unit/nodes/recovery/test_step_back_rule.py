@@ -23,22 +23,22 @@ from msgspec.structs import replace
 from interbank.blocking import run_without_loop
 from interbank.v1 import admin_pb2, feed_pb2, webhook_pb2
 from nodes.common.clock import clock
-from nodes.core.activation import claimed_user
 from nodes.core.coordinator import Decided
 from nodes.core.follow_ons import void_of
+from nodes.core.history.step_back import take_user_back
 from nodes.core.ledger import AccountStatus
 from nodes.core.limits import UserLimits
 from nodes.core.mandates import end_key, revocation_of
 from nodes.core.models import BY_OPERATOR, Kind
-from nodes.core.registry import NO_LIMITS, Bank, DeclaredUser, User
 from nodes.core.roles import Role
-from nodes.core.step_back import take_user_back
-from nodes.gateway.actions.revocations import lock_user as lock
+from nodes.core.users.activation import claimed_user
+from nodes.core.users.registry import NO_LIMITS, Bank, DeclaredUser, User
 from nodes.gateway.auth.passkeys import PasskeyRequired
 from nodes.gateway.registry.opening import opening_of, with_opening_id
-from nodes.gateway.services.customers import CustomerService
-from nodes.gateway.services.feed import FeedService
-from nodes.gateway.services.webhooks import WebhookService
+from nodes.gateway.services.credentials.revocations import lock_user as lock
+from nodes.gateway.services.events.service import FeedService
+from nodes.gateway.services.events.webhooks import WebhookService
+from nodes.gateway.services.users.enrolment import CustomerService
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import RpcError
 from nodes.rpc.interceptors.base import current_call
@@ -85,11 +85,13 @@ class Campus:
         monkeypatch.setattr(time, "time_ns", lambda: self.tick() * 1000)
         monkeypatch.setattr(clock, "now_us", self.tick)
         monkeypatch.setattr(clock, "now_s", lambda: self.tick() / 1e6)
-        monkeypatch.setattr("nodes.gateway.codecs.admin.validate_password_hash", lambda _: None)
+        monkeypatch.setattr("nodes.gateway.services.users.codec.validate_password_hash", lambda _: None)
         monkeypatch.setattr("nodes.gateway.auth.passwords.hash_password", lambda text, *_: hash_cheaply(text))
         monkeypatch.setattr("nodes.gateway.auth.passwords.validate_new_password", lambda *_: None)
-        monkeypatch.setattr("nodes.gateway.services.admin.AdminService._find_account", AsyncMock(return_value=""))
-        monkeypatch.setattr("nodes.gateway.services.admin.AdminService._require_openable", AsyncMock())
+        monkeypatch.setattr(
+            "nodes.gateway.services.users.service.AdminService._find_account", AsyncMock(return_value="")
+        )
+        monkeypatch.setattr("nodes.gateway.services.users.service.AdminService._require_openable", AsyncMock())
         monkeypatch.setattr("orchestrator.backup.recover_cluster.read_users", lambda _: [*self.file.values()])
         self.passwords, self.devices, self.keys, self.links = {}, {}, [], []
         self.users, self.mandates, self.authorizations = [], [], []
@@ -560,7 +562,7 @@ async def start_again(campus):
 
 
 def test_the_histories_change_every_field_of_a_user_that_allows_something(site, monkeypatch):
-    """For a new field, decide how it goes back in `nodes.core.step_back`, and add a change and a right for it."""
+    """For a new field, decide how it goes back in `nodes.core.history.step_back`, and add a change and a right for it."""
     campus, changed = Campus(site, Random(0), monkeypatch), set()
     for step in (begin, *CHANGES, *CHANGES):
         before = {user.name: user for user in campus.users}

@@ -7,7 +7,7 @@ import pytest
 
 from interbank.blocking import run_without_loop
 from nodes.core.models import Transaction
-from nodes.gateway.queries.events import read_events
+from nodes.gateway.services.events.feed import read_events
 from tests.support.recovery import open_store, read_truncations
 from tests.support.recovery_site import original as original
 from tests.support.recovery_site import site as site

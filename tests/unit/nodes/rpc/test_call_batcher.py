@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from interbank.v1 import replica_pb2 as pb
-from nodes.common.commit_delay import CommitDelay
+from nodes.common.scheduling.commit_delay import CommitDelay
 from nodes.common.tasks import cancel_all
 from nodes.rpc import call_batcher
 from nodes.rpc.call_batcher import PAY, CallBatcher

@@ -9,7 +9,7 @@ from fido2 import cbor
 from fido2.cose import RS256, EdDSA
 from fido2.webauthn import AttestedCredentialData
 
-from nodes.core.passkeys import PASSKEYS_MAX, Passkey
+from nodes.core.users.passkeys import PASSKEYS_MAX, Passkey
 from nodes.security import webauthn
 from tests.support.authenticator import Authenticator
 

@@ -15,10 +15,9 @@ from msgspec.structs import fields, replace
 
 from nodes.audit.checks import audit
 from nodes.common.file_watch import FileWatch
-from nodes.core.display_names import DisplayName
-from nodes.core.enrolment import enrol
 from nodes.core.follow_ons import FollowOns
-from nodes.core.hash_chain import (
+from nodes.core.heuristic import Resolution
+from nodes.core.history.hash_chain import (
     ChainHead,
     ChainPage,
     EntryContent,
@@ -27,14 +26,18 @@ from nodes.core.hash_chain import (
     extend_chain,
     genesis_head,
 )
-from nodes.core.heuristic import Resolution
+from nodes.core.history.records import Recovery, RegisteredFile, StoredPassword
 from nodes.core.ledger import BALANCE_MAX, Account, AccountStatus, Entry, Hold, LedgerChanges
 from nodes.core.mandates import revocation_of, termination_of
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, AttemptKey, Contradiction, Decision, Kind, Outcome, Reason
-from nodes.core.outbox import Outbox
+from nodes.core.own_ledger.outbox import Outbox
 from nodes.core.process_names import GATEWAY
-from nodes.core.records import Recovery, RegisteredFile, StoredPassword
-from nodes.core.registry import (
+from nodes.core.roles import Role
+from nodes.core.settlement import Window
+from nodes.core.totals import Flow, Totals
+from nodes.core.users.display_names import DisplayName
+from nodes.core.users.enrolment import enrol
+from nodes.core.users.registry import (
     Bank,
     DeclaredUser,
     Fingerprint,
@@ -43,9 +46,6 @@ from nodes.core.registry import (
     RegistryChange,
     new_user,
 )
-from nodes.core.roles import Role
-from nodes.core.settlement import Window
-from nodes.core.totals import Flow, Totals
 from nodes.storage import database_at, turnover
 from nodes.storage.copy import copy_bank, copy_gateway, current_totals
 from nodes.storage.errors import DatabaseError, DatabaseInUse, NotInChain, TamperDetected

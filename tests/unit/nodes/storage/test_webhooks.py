@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.common.tasks import cancel_all
-from nodes.core.webhooks import Endpoint
+from nodes.core.users.webhooks import Endpoint
 from nodes.storage import database_at, webhooks
 from nodes.storage.errors import DatabaseError, DatabaseInUse, DatabaseUnavailable, LeaseLost, SchemaVersionError
 from nodes.storage.webhooks import Position, WebhookStore

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from nodes.web.main import main
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.supervisor.planner import cluster_settings, node_command
+from orchestrator.supervisor.lifecycle.planner import cluster_settings, node_command
 from tests.support.console_options import console_options
 
 CONFIG = """

@@ -37,7 +37,7 @@ HASH = hash_password("a long one")
 
 @pytest.fixture(autouse=True)
 def separate_disks(monkeypatch):
-    monkeypatch.setattr("orchestrator.admin.disks._find_device", hash)
+    monkeypatch.setattr("orchestrator.admin.storage.disks._find_device", hash)
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def folder(tmp_path, monkeypatch):
         f"gateway: {{address: localhost:{reserve_port()}}}\nbanks: {{HDFC: {address}}}\n{BACKUPS}alerts: {{}}\n"
     )
     (tmp_path / "alerts.secret").write_text("send_to: json://localhost\n")
-    monkeypatch.setattr("orchestrator.admin.recovery_risks.has_restic", lambda: True)
+    monkeypatch.setattr("orchestrator.admin.storage.recovery_risks.has_restic", lambda: True)
     write_user(tmp_path, HASH)
     folder = ClusterFolder(tmp_path)
     folder.state.mkdir(mode=0o700)
@@ -306,7 +306,7 @@ def test_a_provider_that_cannot_be_used_or_has_a_weakened_check_is_reported(fold
 
 
 def test_a_commit_log_backups_and_a_repository_on_the_disk_of_the_databases_are_reported(folder, monkeypatch):
-    monkeypatch.setattr("orchestrator.admin.disks._find_device", lambda _: 1)
+    monkeypatch.setattr("orchestrator.admin.storage.disks._find_device", lambda _: 1)
     assert [(result.check, result.status) for result in problems(folder)] == [
         ("commit log", "warn"),
         ("backups", "warn"),
@@ -339,7 +339,7 @@ def test_users_without_a_usable_passkey_and_a_missing_second_approver_are_report
     answers = {"describe_nodes": [gateway], "find_unlisted_running": [], "is_running": True, "list_users": users}
     for name, answer in answers.items():
         monkeypatch.setattr(checks, name, lambda _, answer=answer: answer)
-    monkeypatch.setattr("orchestrator.admin.logins.list_users", lambda _: users)
+    monkeypatch.setattr("orchestrator.admin.monitoring.logins.list_users", lambda _: users)
     found = problems(folder)
     details = [result.detail for result in found if result.check == "passkeys"]
     assert [[user.name for user in users if f" {user.name}" in text] for text in details] == [

@@ -10,14 +10,14 @@ from msgspec.structs import replace
 from interbank.blocking import run_without_loop
 from nodes.bank.batch import open_accounts
 from nodes.common.errors import CommandError
-from nodes.core.hash_chain import HashChain, genesis_head
+from nodes.core.history.hash_chain import HashChain, genesis_head
 from nodes.core.ledger import LedgerChanges
 from nodes.core.models import DecisionMessage, Prepare
 from nodes.recovery.options import RecoveryOptions
 from orchestrator.backup.recover_cluster import recover_cluster, rehearse
 from orchestrator.backup.take import audit_copy
-from orchestrator.cli.backup import backup as backup_command
-from orchestrator.cli.ledger import audit as audit_command
+from orchestrator.cli.backups.backup import backup as backup_command
+from orchestrator.cli.money.ledger import audit as audit_command
 from orchestrator.config.paths import ClusterFolder
 from tests.support.backups import (
     back_up,

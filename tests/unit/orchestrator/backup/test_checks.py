@@ -13,10 +13,10 @@ from interbank import Internal
 from nodes.common.errors import CommandError, ConfigError
 from nodes.recovery.manifest import write_manifest
 from orchestrator.backup import take
-from orchestrator.cli.recover import recover
+from orchestrator.cli.backups.recover import recover
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.supervisor.checks import list_failed_checks
-from orchestrator.supervisor.jobs import JobRecord
+from orchestrator.supervisor.jobs.checks import list_failed_checks
+from orchestrator.supervisor.jobs.schedule import JobRecord
 from tests.support.backups import back_up, declare_users, pay, read_rows, restore_and_audit, save_as
 from tests.support.backups import folder as folder
 from tests.support.backups import run_banks as run_banks

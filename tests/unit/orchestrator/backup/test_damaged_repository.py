@@ -14,7 +14,7 @@ from orchestrator.backup.rehearsal import rehearse_and_record
 from orchestrator.backup.restic import BACKUP, LOG, Restic, SnapshotIncomplete, find_newest
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.hmac_keys import write_hmac_key
-from orchestrator.supervisor.shipments import read_shipments
+from orchestrator.supervisor.jobs.shipments import read_shipments
 from tests.support.backups import CONFIG, saved_keys
 from tests.support.backups import folder as folder
 from tests.support.repositories import (

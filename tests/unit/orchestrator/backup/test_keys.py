@@ -25,7 +25,7 @@ from orchestrator.pki.certificates import REVOKED, ensure_certificates, list_cer
 from orchestrator.pki.hmac_keys import require_backup_key
 from orchestrator.pki.key_file import read_key_file, unsaved_keys_warning
 from orchestrator.pki.revocation import record_trust
-from orchestrator.supervisor.up import prepare
+from orchestrator.supervisor.lifecycle.up import prepare
 
 pytestmark = pytest.mark.slow
 

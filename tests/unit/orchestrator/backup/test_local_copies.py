@@ -10,10 +10,10 @@ from click.testing import CliRunner
 from nodes.common.errors import CommandError
 from orchestrator.backup import ship
 from orchestrator.backup.retention import prune
-from orchestrator.cli.backup import backup
+from orchestrator.cli.backups.backup import backup
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.supervisor.shipments import read_shipments, write_shipments
+from orchestrator.supervisor.jobs.shipments import read_shipments, write_shipments
 from tests.support.backups import CONFIG, back_up
 from tests.support.backups import folder as folder
 from tests.support.repositories import configure, live, recover, send

@@ -13,9 +13,9 @@ from msgspec.structs import asdict
 
 from interbank.blocking import run_without_loop
 from interbank.v1.operator_pb2 import RecordBackupRequest
-from nodes.core.records import LogPosition
+from nodes.core.history.records import LogPosition
 from nodes.gateway.logs.commit_log import CommitLog
-from nodes.gateway.services.operator import OperatorService
+from nodes.gateway.services.operations.service import OperatorService
 from nodes.rpc.errors import FailedPrecondition
 from nodes.storage.commit_log import NO_SERIAL, read_starts
 from nodes.storage.commit_log_process import DirectCaller, ProcessCaller
@@ -24,10 +24,10 @@ from nodes.storage.gateway_tables import with_serial
 from nodes.storage.log_retention import Horizon, delete_oldest_segment
 from nodes.storage.registry_tables import RegistryWrites
 from nodes.telemetry import archives
-from orchestrator.admin.audit_commit_log import check_commit_log
+from orchestrator.admin.money.audit_commit_log import check_commit_log
 from orchestrator.backup import retention
-from orchestrator.cli.backup import backup as backup_command
-from orchestrator.cli.recover import recover as recover_command
+from orchestrator.cli.backups.backup import backup as backup_command
+from orchestrator.cli.backups.recover import recover as recover_command
 from tests.support.backups import at_gateway, back_up, flip_a_byte
 from tests.support.backups import folder as folder
 from tests.support.commit_logs import Logged
@@ -217,7 +217,7 @@ def test_the_leader_and_a_follower_obey_the_horizon_of_a_backup_on_another_host(
 
     def announce(*horizon):
         service = OperatorService(SimpleNamespace(query=query), Mock())
-        with patch("nodes.gateway.services.operator.current_caller"):
+        with patch("nodes.gateway.services.operations.service.current_caller"):
             run_without_loop(service.RecordBackup(RecordBackupRequest(**asdict(Horizon(*horizon))), None))
 
     def run_both():

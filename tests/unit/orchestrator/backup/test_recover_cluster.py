@@ -14,8 +14,8 @@ from interbank import Outbox, PaymentOrder, new_payment_id
 from interbank.blocking import run_without_loop
 from nodes.common.errors import CommandError
 from nodes.common.lock import cluster_lock, file_lock
-from nodes.core.registry import Bank, RegistryChange, StoredPassword, remove
-from nodes.core.user_plan import plan_additions
+from nodes.core.users.registry import Bank, RegistryChange, StoredPassword, remove
+from nodes.core.users.user_plan import plan_additions
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.security.trust_record import encode_trust_record
 from nodes.storage.errors import SchemaVersionError
@@ -25,9 +25,9 @@ from nodes.storage.registry_tables import RegistryWrites
 from nodes.storage.sqlite import SqliteDatabase, reader
 from orchestrator.backup.keys import find_keys
 from orchestrator.backup.recover_cluster import rehearse
-from orchestrator.cli.backup import backup
+from orchestrator.cli.backups.backup import backup
+from orchestrator.cli.backups.recover import recover
 from orchestrator.cli.main import cluster
-from orchestrator.cli.recover import recover
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import init_folder
 from orchestrator.config.users import read_users

@@ -16,7 +16,7 @@ from nodes.recovery.options import RecoveryOptions
 from orchestrator.admin.doctor import run_checks
 from orchestrator.backup.recover_cluster import recover_cluster
 from orchestrator.backup.retention import delete_old_backups
-from orchestrator.cli.backup import backup as backup_command
+from orchestrator.cli.backups.backup import backup as backup_command
 from orchestrator.config.paths import ClusterFolder
 from tests.support.backups import back_up, pay, restore_backup
 from tests.support.backups import folder as folder
@@ -185,7 +185,7 @@ def test_no_backup_is_written_below_the_mount_point_of_the_configured_disk(folde
 
 @pytest.mark.parametrize("is_configured", [False, True])
 def test_doctor_warns_about_an_old_or_deleted_backup(folder, monkeypatch, is_configured):
-    monkeypatch.setattr("orchestrator.admin.disks._find_device", hash)
+    monkeypatch.setattr("orchestrator.admin.storage.disks._find_device", hash)
     if is_configured:
         configure(folder, "{directory: nas}")
     backup, _ = run_backup(folder)

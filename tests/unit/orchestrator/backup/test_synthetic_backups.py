@@ -16,20 +16,20 @@ from nodes.common.clock import clock
 from nodes.common.errors import CommandError
 from nodes.common.location import MANIFEST
 from nodes.core.follow_ons import refund_of
-from nodes.core.hash_chain import HashChain
+from nodes.core.history.hash_chain import HashChain
+from nodes.core.history.records import StoredPassword
 from nodes.core.ledger import LedgerChanges
-from nodes.core.records import StoredPassword
 from nodes.storage import database_at
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.registry_tables import RegistryWrites
 from nodes.storage.sqlite.bank import SqliteBankStore
-from orchestrator.admin.audit import audit_stopped
+from orchestrator.admin.money.audit import audit_stopped
 from orchestrator.backup import take as backup_module
-from orchestrator.cli.backup import backup as backup_command
-from orchestrator.cli.ledger import audit as audit_command
+from orchestrator.cli.backups.backup import backup as backup_command
+from orchestrator.cli.money.ledger import audit as audit_command
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.supervisor.preflight import require_databases
+from orchestrator.supervisor.lifecycle.preflight import require_databases
 from tests.support.backups import (
     CONFIG,
     at_gateway,

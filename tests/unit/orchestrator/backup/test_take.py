@@ -21,7 +21,7 @@ from nodes.recovery.manifest import write_manifest
 from nodes.storage.gateway_changes import GatewayChanges
 from orchestrator.backup import take as backup_module
 from orchestrator.backup.take import take_backup
-from orchestrator.cli.recover import restore
+from orchestrator.cli.backups.recover import restore
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from tests.support.backups import CONFIG, at_gateway, declare_users, pay, restore_backup, save, saved_keys

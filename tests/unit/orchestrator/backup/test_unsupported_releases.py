@@ -13,7 +13,7 @@ from orchestrator.backup.recover_cluster import recover_cluster
 from orchestrator.backup.take import audit_copy, take_backup
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.supervisor.up import prepare
+from orchestrator.supervisor.lifecycle.up import prepare
 from tests.compatibility import RECORDINGS
 from tests.compatibility.recording import restore
 from tests.support.running_cluster import RunningCluster

@@ -13,7 +13,7 @@ from orchestrator.config import ports
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import init_folder
 from orchestrator.config.users import read_users
-from orchestrator.supervisor import up
+from orchestrator.supervisor.lifecycle import up
 from tests.support.described import node
 
 ROOT = Path(__file__).parents[4]

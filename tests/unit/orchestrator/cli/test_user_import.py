@@ -14,11 +14,11 @@ from click.testing import CliRunner
 from interbank import errors
 from interbank.v1 import account_pb2, admin_pb2
 from nodes.common.lock import LockHeld, file_lock
-from nodes.core import activation
+from nodes.core.users import activation
 from nodes.rpc.errors import FailedPrecondition
 from nodes.storage import database_at
 from orchestrator.admin import client as admin_client
-from orchestrator.admin import user_import, users
+from orchestrator.admin.registry import user_import, users
 from orchestrator.cli.users import user
 from tests.support.gateway.administered import Administered
 from tests.support.registry import cached_hash
@@ -325,7 +325,7 @@ async def test_an_interrupted_import_can_be_completed_with_another_reason(operat
 
 
 async def test_each_member_gets_their_own_name_and_bank_and_is_listed_on_some_page(operator, monkeypatch):
-    monkeypatch.setattr("nodes.gateway.services.admin.USERS_PAGE", 1)
+    monkeypatch.setattr("nodes.gateway.services.users.service.USERS_PAGE", 1)
     await operator.run("name,bank,display_name\nm1,HDFC,Ann Li\nm2,ICICI,Bo Wu\nm3,HDFC,\nzoe,HDFC,\n")
     listed = (await operator.invoke("ls m"))["users"]
     assert [(row["name"], row["banks"], row["display_name"], row["status"]) for row in listed] == [

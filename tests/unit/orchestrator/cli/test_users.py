@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from interbank import Unavailable
 from nodes.security import passwords
 from nodes.security.passwords import verify_password
-from orchestrator.admin.users import is_running
+from orchestrator.admin.registry.users import is_running
 from orchestrator.cli.users import hash_password, user
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.pki.certificates import ensure_certificates
@@ -78,7 +78,7 @@ def test_a_password_in_a_legacy_encoding_is_rejected():
 
 
 def test_a_password_that_resembles_the_users_name_is_rejected(users, monkeypatch):
-    monkeypatch.setattr("orchestrator.admin.users.is_running", lambda _: True)
+    monkeypatch.setattr("orchestrator.admin.registry.users.is_running", lambda _: True)
     assert "easy to guess" in invoke(users, "add zaphod", "zaphod2026").output
 
 
@@ -98,6 +98,7 @@ def test_a_stopped_cluster_counts_as_running_while_a_gateway_on_another_host_res
     users.with_name("cluster.yaml").write_text(f"gateway: {gateway}\nbanks: {{HDFC: {{address: a:2}}}}")
     list(ensure_certificates(config := load_config(users.with_name("cluster.yaml"))))
     monkeypatch.setattr(
-        "orchestrator.admin.users.connect_gateway", MagicMock(side_effect=[MagicMock(), Unavailable("down")])
+        "orchestrator.admin.registry.users.connect_gateway",
+        MagicMock(side_effect=[MagicMock(), Unavailable("down")]),
     )
     assert [is_running(config), is_running(config)] == [True, False]

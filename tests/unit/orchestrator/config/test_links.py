@@ -7,8 +7,8 @@ import pytest
 from interbank.names import split_address
 from nodes.common.errors import ConfigError
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.supervisor import up
-from orchestrator.supervisor.planner import node_command
+from orchestrator.supervisor.lifecycle import up
+from orchestrator.supervisor.lifecycle.planner import node_command
 
 BANKS = "banks: {HDFC: {address: localhost:6001}, SBI: {address: localhost:6002}}\n"
 

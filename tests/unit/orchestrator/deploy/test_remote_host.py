@@ -10,7 +10,7 @@ from nodes.security.signing_keys import retired_keys_path
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.deploy.remote_host import export_bank
 from orchestrator.pki.certificates import ensure_certificates
-from orchestrator.supervisor.up import prepare
+from orchestrator.supervisor.lifecycle.up import prepare
 
 BANKS = "banks:\n  HDFC: {address: localhost:1001}\n  SBI: {address: 127.0.0.2:1002, runs: elsewhere}\n"
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from nodes.common.warning_codes import WarningCode
-from nodes.presentation.status import Problem
+from nodes.health.status import Problem
+from nodes.telemetry.warning_codes import WarningCode
 from orchestrator.supervisor.alert_rules import (
     Notices,
     describe,

@@ -9,9 +9,9 @@ from datetime import UTC, datetime
 import pytest
 
 from nodes.common.tasks import cancel_all
-from nodes.common.warning_codes import NodeWarning, WarningCode
 from nodes.control.node_status import NodeStatus
-from nodes.presentation.status import find_problems
+from nodes.health.status import find_problems
+from nodes.telemetry.warning_codes import NodeWarning, WarningCode
 from orchestrator.config.alert_urls import AlertUrl, read_alert_urls
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.supervisor import alerts

@@ -11,7 +11,7 @@ import pytest
 from nodes.common.errors import CommandError
 from nodes.common.lock import is_held
 from nodes.control.client import stream_command
-from orchestrator.supervisor.up import join_or_start
+from orchestrator.supervisor.lifecycle.up import join_or_start
 from tests.support.fake_cluster import POLICY, TIMEOUT_S
 from tests.support.processes import is_alive
 from tests.support.timing import wait_until

@@ -11,8 +11,8 @@ from nodes.control.client import stream_command
 from orchestrator.config.links import Link, list_routes
 from orchestrator.config.ports import reserve_port
 from orchestrator.supervisor.fault_leases import FaultLeases
+from orchestrator.supervisor.lifecycle.planner import proxy_command
 from orchestrator.supervisor.plan import Plan
-from orchestrator.supervisor.planner import proxy_command
 from orchestrator.supervisor.restart_policy import RestartPolicy
 from tests.support.processes import command_line, is_alive
 from tests.support.timing import wait_until

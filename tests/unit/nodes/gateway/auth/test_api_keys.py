@@ -8,9 +8,9 @@ import pytest
 
 from interbank.api_key_format import new_api_key
 from interbank.v1 import api_key_pb2 as pb
-from nodes.core.api_keys import ACTIVE_KEYS_MAX
 from nodes.core.limits import UserLimits
 from nodes.core.roles import Role
+from nodes.core.users.api_keys import ACTIVE_KEYS_MAX
 from nodes.gateway.auth.api_keys import FAILURES_PER_SOURCE
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.rpc.errors import (

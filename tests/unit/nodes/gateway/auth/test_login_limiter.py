@@ -4,7 +4,7 @@ from contextlib import suppress
 
 import pytest
 
-from nodes.common.limits import source_of
+from nodes.common.scheduling.rate_limits import source_of
 from nodes.gateway.auth.login_limiter import (
     CREDIT_INTERVAL_S,
     PER_SOURCE,

@@ -11,7 +11,7 @@ from interbank import v1
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.roles import Role
 from nodes.gateway.auth.login_limiter import PER_USER_AND_SOURCE
-from nodes.gateway.services.payments import PaymentService
+from nodes.gateway.services.payments.service import PaymentService
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import InvalidArgument, PermissionDenied, RpcError, Unauthenticated
 from nodes.rpc.interceptors.access_control import AccessControlInterceptor, load_access_rules

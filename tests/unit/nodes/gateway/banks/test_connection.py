@@ -13,7 +13,7 @@ from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.common.tasks import cancel_all
-from nodes.core.hash_chain import genesis_head
+from nodes.core.history.hash_chain import genesis_head
 from nodes.core.models import DecisionMessage
 from nodes.gateway.banks import connection as connection_module
 from nodes.gateway.banks.connection import BankConnection, fan_out

@@ -5,10 +5,10 @@ from msgspec.structs import replace
 
 from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
-from nodes.core.hash_chain import ChainHead, PeerCheckpoint
 from nodes.core.heuristic import Resolution
+from nodes.core.history.hash_chain import ChainHead, PeerCheckpoint
+from nodes.core.history.records import Recovery
 from nodes.core.models import AttemptKey, Decision, Outcome, Reason, Transaction
-from nodes.core.records import Recovery
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks.handshake import Challenge, DivergenceCheck
 from nodes.gateway.banks.head_proofs import HeadProofs

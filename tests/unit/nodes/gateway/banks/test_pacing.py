@@ -8,7 +8,7 @@ import pytest
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.common.tasks import cancel_all
-from nodes.core.hash_chain import ChainHead
+from nodes.core.history.hash_chain import ChainHead
 from nodes.core.models import Prepare, Transaction
 from nodes.gateway.banks import stream as stream_module
 from nodes.gateway.banks.pacing import WINDOW_MAX

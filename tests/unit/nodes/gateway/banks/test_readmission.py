@@ -12,11 +12,11 @@ from nodes.bank.batch import load_state
 from nodes.bank.roll_forward import roll_forward
 from nodes.bank_history.reader import BankHistory
 from nodes.core.coordinator import Request
-from nodes.core.hash_chain import ChainHead
+from nodes.core.history.hash_chain import ChainHead
+from nodes.core.history.records import REBUILD_ORDERED
 from nodes.core.models import BY_OPERATOR, THE_BANK, AttemptKey, Consent, Kind, Transaction
-from nodes.core.records import REBUILD_ORDERED
-from nodes.core.registry import Bank
 from nodes.core.settlement import Clearing, clearing_of
+from nodes.core.users.registry import Bank
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.banks.readmission import (

@@ -7,7 +7,7 @@ import pytest
 from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from nodes.core.coordinator import Coordinator
-from nodes.core.hash_chain import HashChain, genesis_head
+from nodes.core.history.hash_chain import HashChain, genesis_head
 from nodes.gateway.banks import snapshots
 from nodes.gateway.banks.snapshots import SnapshotManager
 from nodes.gateway.banks.stream import Barrier

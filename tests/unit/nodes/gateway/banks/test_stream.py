@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from interbank.deadlines import deadlines
 from interbank.v1 import bank_pb2 as pb
 from nodes.common.tasks import cancel_all
-from nodes.core.hash_chain import ChainHead
+from nodes.core.history.hash_chain import ChainHead
 from nodes.core.models import DecisionMessage, Prepare, Transaction
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks import stream as stream_module

@@ -8,11 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from interbank.v1.admin_pb2 import ListUsersRequest
-from nodes.core.activation import Activation
 from nodes.core.follow_ons import void_of
 from nodes.core.models import BY_OPERATOR, Transaction
-from nodes.core.registry import User
 from nodes.core.roles import Role
+from nodes.core.users.activation import Activation
+from nodes.core.users.registry import User
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from tests.support.gateway.engine import ALICE
 from tests.support.logs import DENIAL, read_lines

@@ -11,7 +11,7 @@ from nodes.gateway.logs.audit_search import AuditSearch
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument
 from nodes.rpc.interceptors.base import current_call
 from nodes.telemetry.archives import zstd
-from nodes.web.staff.audit_log import merge_pages
+from nodes.web.staff.oversight.audit_log import merge_pages
 
 
 def lines(numbers):

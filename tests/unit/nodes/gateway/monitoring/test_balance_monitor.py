@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from interbank.v1 import bank_pb2 as pb
-from nodes.core.hash_chain import genesis_head
+from nodes.core.history.hash_chain import genesis_head
 from nodes.gateway.banks.snapshots import Snapshot, SnapshotUnavailable
 from nodes.gateway.monitoring import balance_monitor
 from nodes.gateway.monitoring.balance_monitor import BalanceMonitor

@@ -11,9 +11,9 @@ import pytest
 
 from interbank.names import Identity, PeerKind
 from interbank.v1 import access_pb2, feed_pb2, feed_pb2_grpc, payment_pb2, payment_pb2_grpc
-from nodes.common.read_scheduler import LOOKUP, PAGE, ReadScheduler
+from nodes.common.scheduling.read_schedule import Lane
+from nodes.common.scheduling.read_scheduler import LOOKUP, PAGE, ReadScheduler
 from nodes.common.tasks import cancel_all
-from nodes.core.read_schedule import Lane
 from nodes.gateway import main
 from nodes.gateway.batch import begin_epoch
 from nodes.rpc.context import Principal

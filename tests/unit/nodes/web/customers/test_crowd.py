@@ -9,9 +9,9 @@ from fastapi import Response
 
 from interbank import ResourceExhausted, Unavailable
 from interbank.v1 import payment_pb2 as pb
-from nodes.core.read_schedule import DEPTH_MIN
+from nodes.common.scheduling.read_schedule import DEPTH_MIN
 from nodes.rpc import fair_queue
-from nodes.web.customers import cookies, sessions
+from nodes.web.base import cookies, sessions
 from tests.support.timing import run_ready_tasks
 
 

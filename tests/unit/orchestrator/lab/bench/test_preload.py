@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from interbank.blocking import run_without_loop
 from nodes.core.models import Kind
 from nodes.gateway.logs.transaction_log import TransactionLog
-from orchestrator.admin.audit import audit_files, bank_databases
+from orchestrator.admin.money.audit import audit_files, bank_databases
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.lab.bench.history import DAY_US, NEEDLE_AMOUNT_MINOR, NEEDLE_DECLINE_KEY, NEEDLES_US
 from orchestrator.lab.bench.preload import main

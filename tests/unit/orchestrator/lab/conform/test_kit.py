@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from interbank.connector import CLEARING, Transfer
 from interbank.http_connector import BODY_MAX, HttpConnector
 from nodes.common.errors import CommandError, ConfigError
-from orchestrator.cli.conform import conform
+from orchestrator.cli.testing.conform import conform
 from orchestrator.lab.conform.report import summarize
 from orchestrator.lab.conform.run import CASES, run_cases
 from orchestrator.lab.conform.settings import HINTS, Accounts, Commands, create_folder

@@ -7,13 +7,13 @@ import subprocess
 import pytest
 
 from nodes.common.errors import CommandError
-from orchestrator.admin.demo_passwords import require_safeguards
+from orchestrator.admin.registry.demo_passwords import require_safeguards
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import init_folder
 from orchestrator.config.users import read_users
 from orchestrator.lab.sandbox import lifecycle
 from orchestrator.lab.sandbox.lifecycle import SandboxOptions, remove_sandbox, run_sandbox, start_sandbox
-from orchestrator.supervisor.up import prepare
+from orchestrator.supervisor.lifecycle.up import prepare
 
 
 @pytest.fixture

@@ -1,0 +1,362 @@
+"""The rules for a batch of deposits or withdrawals, which decide what a run still has to order.
+
+The operator gives each *batch* a key. A payment ID depends neither on a row's position nor on its content (see
+`nodes.gateway.services.funding.attempts`), so the gateway's records alone show what the batch has done, however its file has
+been edited:
+
+    an account's rows, compared with its committed amounts   action
+    -------------------------------------------------------  ----------------------------------------------
+    a row has the same amount                                skip the row
+    a row is left over                                       order it under the account's next unused ID
+    a committed amount is left over                          warn, because removing a row undoes nothing
+    both are left over                                       report an error: a completed row was changed
+
+A row with a *row ID* belongs to no batch, so it is committed once, whichever batches contain it. Using a row ID
+for another account, amount or kind is an error. If the row ID is unused, the table above still applies, because
+the batch may have begun without row IDs.
+
+A *payout* is the batch that pays out the stalls for a settlement window. Its key and its row IDs are reserved, and
+only its row IDs record its progress, so no other batch can pass for a payout or stand in its way.
+"""
+
+import re
+import unicodedata
+from collections import Counter, defaultdict
+from collections.abc import Container, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+from uuid import UUID
+
+from interbank.money import PAYMENT_MAX, format_money
+from interbank.sanitize import quote
+from nodes.core.models import Decision, Kind, Reason, Transaction
+
+PASSING_REASONS = Reason.BANK_UNAVAILABLE, Reason.ABORTED_BY_BANK
+"""The reasons for a decline that say nothing about the account, so that a repeat may succeed."""
+PAYOUT_REASON = "Payout for window {}"
+_PAYOUT_KEY = "payout-window-{}"
+_PAYOUT_ROW_ID = "payout/{}/{}"
+"""Contains the window and the account. Payment IDs are derived from it, so it must never change."""
+_DERIVED_ID_VERSION = 8
+"""See `interbank.payment_files.file_payment_id`."""
+_EXAMPLES_MAX = 5
+_WARNINGS_MAX = 20
+"""The most warnings of one kind that a page shows. A command prints all of them."""
+
+
+class Row(NamedTuple):
+    """One deposit or withdrawal. ``account`` is written ``user@BANK``, and ``reason`` becomes the memo."""
+
+    account: str
+    amount_minor: int
+    reason: str
+    row_id: str = ""
+    """The row's own idempotency key, if it has one.
+
+    The row IDs of a batch contain no whitespace, so the gateway's other row IDs must contain a space.
+    """
+    line: int = 0
+    """The line of the file that contains the row, for messages."""
+
+
+def payout_key(window: int) -> str:
+    """Return the batch key of a window's payout."""
+    return _PAYOUT_KEY.format(window)
+
+
+def payout_window(key: str) -> int:
+    """Return the window that a batch with this key pays out, or 0 if the batch is not a payout."""
+    found = re.fullmatch(_PAYOUT_KEY.format("([1-9][0-9]{0,18})"), key)
+    return int(found[1]) if found else 0
+
+
+def payout_row(window: int, account: str, amount_minor: int, line: int) -> Row:
+    """Return the row that pays out an account for a window."""
+    row_id = normalize_row_id(_PAYOUT_ROW_ID.format(window, account))
+    return Row(account, amount_minor, PAYOUT_REASON.format(window), row_id, line)
+
+
+class Funds(NamedTuple):
+    """The state of an account at its bank."""
+
+    is_active: bool
+    posted_minor: int
+    available_minor: int
+
+
+@dataclass(slots=True)
+class Progress:
+    """What has become of a row. In a withdrawal, the amount 0 stands for a whole balance that is not known yet."""
+
+    row: Row
+    error: str = ""
+    is_whole_balance: bool = False
+    decision: Decision | None = None
+    """The row's committed transaction, or else its latest decline."""
+    is_matched: bool = False
+    """Whether the row counts as completed because the batch has committed its amount for its account."""
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the money has moved."""
+        return self.decision is not None and self.decision.is_committed
+
+    @property
+    def is_left(self) -> bool:
+        """Whether a run would order the row."""
+        return not (self.is_done or self.error)
+
+
+class Batch:
+    """The rows of a batch, and their progress. ``key`` is the batch's key, as a payment ID.
+
+    Call `add` for each row, and `match` for each account. A preview then calls `check` for each account, and
+    `check_ceiling` for each bank. The messages name the options of the command if ``is_command`` is true.
+    ``window`` is the window that the batch pays out, or 0.
+    """
+
+    def __init__(self, kind: Kind, key: str, currency: str, *, is_command: bool = False, window: int = 0) -> None:
+        self.kind, self.key, self.window = kind, key, window
+        self.rows: list[Progress] = []
+        self.by_account: dict[str, list[Progress]] = {}
+        """The well-formed rows."""
+        self.row_ids: set[str] = set()
+        self.warnings: list[str] = []
+        self._left_over: dict[str, list[Decision]] = {}
+        self._remainders: list[str] = []
+        self._currency, self._is_command = currency, is_command
+        self._key_name = "--id" if is_command else "batch name"
+        self._missing = "does not exist" + ": `cluster account ls` lists the accounts" * is_command
+
+    def add(self, progress: Progress) -> None:
+        """Append a row. It gets an error if its row ID is reserved or repeated, or if only some rows have one."""
+        row = progress.row
+        progress.error = progress.error or self._check_reserved(row)
+        if not progress.error and self.by_account and bool(row.row_id) != bool(self.row_ids):
+            progress.error = "either every row must have an id, or none"
+        if row.row_id in self.row_ids:
+            progress.error = f"the id {quote(row.row_id)} is repeated"
+        self.rows.append(progress)
+        if not progress.error:
+            self.by_account.setdefault(row.account, []).append(progress)
+            self.row_ids.update(filter(None, [row.row_id]))
+
+    def _check_reserved(self, row: Row) -> str:
+        if self.window:
+            payout = Kind.WITHDRAWAL, payout_row(self.window, row.account, row.amount_minor, row.line)
+            return "" if (self.kind, row) == payout else "the batch's key is reserved for payouts: use another key"
+        if re.fullmatch(_PAYOUT_ROW_ID.format("[0-9]+", ".+@.+"), row.row_id):
+            return (
+                f"the id {quote(row.row_id)} is reserved for the payouts under Settlement: give the row another id"
+            )
+        return ""
+
+    def mark_whole_balance(self, account: str) -> None:
+        """Note that an earlier preview has filled in the account's amount, or has found nothing to withdraw."""
+        self.by_account.setdefault(account, [Progress(Row(account, 0, ""))])[0].is_whole_balance = True
+
+    def money(self, amount_minor: int) -> str:
+        """Format an amount."""
+        return format_money(amount_minor, self._currency)
+
+    def match(self, account: str, attempts: Iterable[Decision], outcomes: Mapping[str, Decision]) -> None:
+        """Compare an account's rows with the records, replacing the result of any earlier comparison.
+
+        ``attempts`` are the decisions in the account's series, oldest first. ``outcomes`` are those of row IDs.
+        """
+        own = [attempt for attempt in attempts if self._is_for(account, attempt.transaction) and not self.window]
+        committed, declined = defaultdict[int, list[Decision]](list), dict[int, Decision]()
+        for attempt in reversed(own):
+            if attempt.is_committed:
+                committed[attempt.transaction.amount_minor].append(attempt)
+            else:
+                declined.setdefault(attempt.transaction.amount_minor, attempt)
+        rows = self.by_account.get(account, [])
+        for progress in rows:
+            progress.error, progress.is_matched = "", False
+            progress.decision = None if progress.row.row_id else declined.get(progress.row.amount_minor)
+            if outcome := outcomes.get(progress.row.row_id):
+                self._match_row_id(progress, outcome)
+        rows = [progress for progress in rows if progress.is_left]
+        if len(rows) > 1 and not all(progress.row.amount_minor for progress in rows):
+            rows[
+                0
+            ].error = f"{account} is on {_list_lines(rows)}: to withdraw its whole balance, list it only once"
+            return
+        for progress in rows:
+            if same := committed.get(progress.row.amount_minor):
+                progress.decision, progress.is_matched = same.pop(), True
+        rest = [decision for decisions in committed.values() for decision in decisions]
+        if rest and (left := next((progress for progress in rows if progress.is_left), None)):
+            if left.row.amount_minor:
+                left.error = (
+                    f"{account} already has a {self.kind.name.lower()} of"
+                    f" {_amount_of(rest[0].transaction)} under this {self._key_name}: restore that"
+                    f" amount and correct the difference separately, or use a new {self._key_name} if this is a"
+                    " new batch"
+                )
+            else:
+                left.row = left.row._replace(amount_minor=sum(paid.transaction.amount_minor for paid in rest))
+                left.decision, left.is_matched, rest = rest[0], True, []
+        self._left_over[account] = rest
+
+    def _is_for(self, account: str, transaction: Transaction) -> bool:
+        return (transaction.kind, account_of(transaction)) == (self.kind, account)
+
+    def _match_row_id(self, progress: Progress, outcome: Decision) -> None:
+        row, earlier = progress.row, outcome.transaction
+        if self._is_for(row.account, earlier) and row.amount_minor in (0, earlier.amount_minor):
+            progress.decision = outcome
+            if outcome.is_committed:
+                progress.row = row._replace(amount_minor=earlier.amount_minor)
+        elif outcome.is_committed:
+            progress.error = (
+                f"the id already belongs to a {earlier.kind.name.lower()} of {_amount_of(earlier)}"
+                f" for {account_of(earlier)}: restore or remove the row, or give it a new id if it is another"
+                " transaction"
+            )
+
+    def check(self, account: str, funds: Funds | None, lookalikes: Container[tuple[str, int, str]]) -> None:
+        """Fill in an account's whole balance, and report an error if its bank would decline a row.
+
+        ``lookalikes`` contains the account, amount and reason of the committed transactions that have row IDs.
+        """
+        rows = self.by_account[account]
+        whole = next((progress for progress in rows if progress.is_whole_balance), None)
+        if whole and funds and (whole.is_left or whole.is_matched):
+            if whole.is_left and not whole.row.amount_minor:
+                whole.row = whole.row._replace(amount_minor=funds.available_minor)
+            if rest_minor := funds.posted_minor - (whole.row.amount_minor if whole.is_left else 0):
+                key = "a new id in the row" if whole.row.row_id else f"a new {self._key_name}"
+                self._remainders.append(
+                    f"{account} keeps {self.money(rest_minor)}: withdraw that later, with {key}"
+                )
+        left = [progress for progress in rows if progress.is_left and (progress.row.amount_minor or not funds)]
+        if left and (problem := self._find_problem([progress.row for progress in left], funds, lookalikes)):
+            left[0].error = f"{account} {problem}"
+
+    def _find_problem(
+        self, rows: list[Row], funds: Funds | None, lookalikes: Container[tuple[str, int, str]]
+    ) -> str:
+        if funds is None:
+            return self._missing
+        # Nothing else shows that a file has lost its column of row IDs since an earlier run.
+        if any(not row.row_id and (row.account, row.amount_minor, row.reason) in lookalikes for row in rows):
+            return (
+                "already has a transaction with this amount and reason, from a file with the column id: add that"
+                " column, or give another reason if this row is new"
+            )
+        if not funds.is_active:
+            return "is frozen or closed: unfreeze it, or remove the row"
+        if any(row.amount_minor > PAYMENT_MAX for row in rows):
+            return f"has an amount above the limit of {self.money(PAYMENT_MAX)}: split the row"
+        if self.kind is Kind.WITHDRAWAL and sum(row.amount_minor for row in rows) > funds.available_minor:
+            return f"has only {self.money(funds.available_minor)} available: lower the amount"
+        return ""
+
+    def check_ceiling(self, bank: str, room_minor: int) -> None:
+        """Report an error if the deposits that are left would take a bank above its ceiling."""
+        rows = [
+            progress for progress in self.rows if progress.is_left and progress.row.account.endswith(f"@{bank}")
+        ]
+        if (total_minor := sum(progress.row.amount_minor for progress in rows)) > room_minor and rows:
+            max(rows, key=lambda progress: progress.row.amount_minor).error = (
+                f"the deposits at {bank} add up to {self.money(total_minor)}, but its ceiling leaves room for"
+                f" only {self.money(room_minor)}: lower the amounts, or raise the ceiling"
+            )
+
+    def list_warnings(self) -> list[str]:
+        """Return the remarks about the whole batch, which both its preview and its proposal show."""
+        warnings = [*self.limit(self._remainders), *self.warnings]
+        retried = (progress.row.account for progress in self.rows if progress.is_left and progress.decision)
+        if accounts := list(dict.fromkeys(retried)):
+            warnings.append(
+                f"rows that were declined earlier are tried again, for {shorten(accounts)}: check that nobody has"
+                " moved that money by hand"
+            )
+        repeated = [f"{name} ({_list_lines(rows)})" for name, rows in self.by_account.items() if len(rows) > 1]
+        if repeated and not self.row_ids:
+            warnings.append(f"these accounts are repeated, and every row counts: {shorten(repeated)}")
+        if assumed := [progress for progress in self.rows if progress.is_matched and progress.row.row_id]:
+            warnings.append(
+                f"{self.money(sum(progress.row.amount_minor for progress in assumed))} on {_list_lines(assumed)}"
+                f" is skipped, because this {self._key_name} has already moved the same amounts without recording"
+                f" their ids: if the rows are new, use a new {self._key_name}; otherwise, leave them out of later"
+                " files"
+            )
+        removed = [
+            f"{_amount_of(decision.transaction)} for {account} is no longer in the file, but was"
+            " completed and is not undone"
+            for account, decisions in self._left_over.items()
+            for decision in decisions
+        ]
+        return warnings + self.limit(removed)
+
+    def limit(self, warnings: list[str]) -> list[str]:
+        """Return as many warnings of one kind as the reader is shown, and count the others."""
+        if self._is_command or (rest := len(warnings) - _WARNINGS_MAX) <= 0:
+            return warnings
+        return [*warnings[:_WARNINGS_MAX], f"similar warnings apply to {rest:,} more rows"]
+
+
+def describe_largest(amounts: Iterable[tuple[str, int]], currency: str) -> str:
+    """Describe the largest sum for one account. ``amounts`` are pairs of an account and minor units."""
+    sums, counts = Counter[str](), Counter[str]()
+    for account, amount_minor in amounts:
+        sums[account] += amount_minor
+        counts[account] += 1
+    if not sums:
+        return "None"
+    [(account, sum_minor)] = sums.most_common(1)
+    rows = f", in {counts[account]:,} rows" if counts[account] > 1 else ""
+    return f"{format_money(sum_minor, currency)} for {account}{rows}"
+
+
+def _amount_of(transaction: Transaction) -> str:
+    return format_money(transaction.amount_minor, transaction.currency)
+
+
+def _list_lines(rows: Sequence[Progress]) -> str:
+    return f"{'line' if len(rows) == 1 else 'lines'} {shorten([str(progress.row.line) for progress in rows])}"
+
+
+def shorten(items: Sequence[str]) -> str:
+    """Join the first few items, and count the others."""
+    rest = len(items) - _EXAMPLES_MAX
+    return ", ".join(items[:_EXAMPLES_MAX]) + (f" and {rest:,} more" if rest > 0 else "")
+
+
+def account_of(transaction: Transaction) -> str:
+    """Return the customer's account in a deposit or a withdrawal, written ``user@BANK``."""
+    if transaction.kind is Kind.DEPOSIT:
+        return f"{transaction.payee}@{transaction.payee_bank}"
+    return f"{transaction.payer}@{transaction.payer_bank}"
+
+
+def is_final_decline(decision: Decision, proposed_after: int) -> bool:
+    """Return whether a decision is a decline that a proposal must not try again.
+
+    ``proposed_after`` is the newest sequence number at the time of the proposal. The approver was told of earlier
+    declines, and has accepted another attempt. A bank that could not take part has only interrupted the row.
+    """
+    return (
+        not decision.is_committed and decision.reason not in PASSING_REASONS and decision.sequence > proposed_after
+    )
+
+
+def is_derived_id(payment_id: str) -> bool:
+    """Return whether a payment ID has the form of those that the gateway derives for rows, tasks and openings."""
+    return UUID(payment_id).version == _DERIVED_ID_VERSION
+
+
+def normalize_row_id(text: str) -> str:
+    """Return a row ID without the differences that retyping it or saving it from a spreadsheet can cause.
+
+    Payment IDs are derived from the result, so it must never change. Apply this function only once, because
+    removing a space can join characters that a second call would compose. Raises ValueError.
+    """
+    if not (row_id := "".join(unicodedata.normalize("NFKC", text).casefold().split())):
+        raise ValueError("the id is empty: give every row an id")
+    if not row_id.isprintable():
+        raise ValueError(f"the id {quote(text)} contains an invisible character: remove that character")
+    return (row_id.lstrip("0") or "0") if row_id.isdigit() else row_id

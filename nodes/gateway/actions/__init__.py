@@ -1,1 +1,0 @@
-"""Starts transactions and closes settlement windows, either for a caller or when they fall due."""

@@ -1,1 +1,0 @@
-"""Parses and encodes the messages that only the gateway uses. `nodes.wire` contains the shared codecs."""

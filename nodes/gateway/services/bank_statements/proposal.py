@@ -1,0 +1,210 @@
+"""Describes a proposed import of a bank statement, or a proposed resolution of a transfer, for the approver.
+
+A description is logged, so payers' names and texts appear only in the steps.
+"""
+
+from collections.abc import Sequence
+
+from interbank.money import format_money
+from interbank.names import split_account
+from interbank.v1 import bank_statement_pb2 as pb
+from interbank.v1 import proposal_pb2
+from interbank.v1.proposal_pb2 import ProposalStep
+from nodes.bank_statements.transfers import count_and_total, describe_retries, describe_state, fingerprint
+from nodes.core.closed_loop.bank_transfers import State
+from nodes.core.closed_loop.batches import describe_largest, is_final_decline
+from nodes.core.closed_loop.batches import shorten as list_some
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.registry.people import read_owner_names
+from nodes.gateway.services.bank_statements.codec import shorten
+from nodes.gateway.services.bank_statements.outcomes import (
+    MISSING_MAX,
+    Item,
+    assess,
+    check_resolution,
+    find_item,
+    match_import,
+    predict_declines,
+    read_items,
+)
+from nodes.gateway.services.users.codec import check_field, parse_reason
+from nodes.presentation.cautions import WARNING_LABEL, warn_of_transfer
+from nodes.rpc.errors import FailedPrecondition, InvalidArgument
+
+_Details = list[tuple[str, str]]
+
+
+async def describe_import(request: pb.ImportStatementRequest, engine: PaymentEngine) -> tuple[str, _Details]:
+    """Return the title and the details of an import. Raises `RpcError`."""
+    (iban, bank, currency, items, missing, _), due = await match_import(engine, request)
+    message = request.statement
+    for index, (item, entry) in enumerate(zip(items, message.entries, strict=True)):
+        # Another import could make such a transfer creditable, after the approver has read that it is not.
+        is_shown = not entry.account or (item.is_creditable and entry.account == item.account)
+        check_field(f"statement.entries[{index}].account", is_shown, "must be empty: preview the statement again")
+
+    def add_up(group: Sequence[Item]) -> str:
+        return count_and_total([item.entry.amount_minor for item in group], currency)
+
+    dates = sorted(item.entry.booking_date for item in items if item.entry.is_booked)
+    period = " to ".join(dict.fromkeys([dates[0], dates[-1]])) if dates else "no date"
+    closing = "The statement reports none."
+    if message.HasField("closing_balance_minor"):
+        closing = format_money(message.closing_balance_minor, message.closing_currency)
+        closing += f" on {message.closing_date}" if message.closing_date else ""
+    booked = [item for item in items if item.entry.is_booked and item.entry.currency == currency]
+    credited = {item.transfer.id for item in due if item.transfer}
+    listed = [
+        item
+        for item in items
+        if item.transfer
+        and item.transfer.id not in credited
+        and not (item.transfer.is_reversal or item.transfer.is_foreign)
+        and item.state not in (State.CREDITED, State.DISMISSED)
+    ]
+    details = [
+        ("Bank account", f"{iban} ({bank})"),
+        ("Booking dates", period),
+        ("Closing balance", closing),
+        ("Fingerprint", fingerprint(message)),
+        ("Money in", add_up([item for item in booked if item.entry.is_credit])),
+        ("Money out", add_up([item for item in booked if not item.entry.is_credit])),
+        ("To be credited now", add_up(due)),
+        ("Largest sum", describe_largest(((item.account, item.entry.amount_minor) for item in due), currency)),
+        ("Credited earlier", add_up([item for item in items if item.state is State.CREDITED])),
+        ("Left for staff to resolve", add_up(listed)),
+    ]
+    if others := sum(item.state in (State.REVERSAL, State.FOREIGN_CURRENCY) for item in items):
+        details.append(("Reversals and foreign currencies", f"{others:,}"))
+    if retried := [item.entry.amount_minor for item in due if item.state is State.DECLINED]:
+        details.append((WARNING_LABEL, describe_retries(retried, currency)))
+    if declines := await predict_declines(engine, bank, due):
+        refused = [item for item in due if item.transfer and item.transfer.id in declines]
+        cause = "because an account is frozen or closed, or because of the ceiling"
+        details.append(("Likely to be declined", f"{add_up(refused)}, {cause}"))
+    if missing:  # A forger who keeps the totals right must replace real transfers.
+        total = count_and_total([transfer.amount_minor for transfer in missing], currency)
+        accounts = {item.account or "no account" for item in await read_items(engine, missing[:MISSING_MAX])}
+        warning = f"This statement lacks credits that earlier ones had for these dates: {total}, for"
+        details.append(
+            (WARNING_LABEL, f"{warning} {list_some(sorted(accounts))}. One of them may have been altered.")
+        )
+    effect = (
+        "Members can spend the money immediately. Before you accept, download the same days from the real bank"
+        " yourself, preview that file under Top-ups, and check that it has the same fingerprint."
+    )
+    amount = format_money(sum(item.entry.amount_minor for item in due), currency)
+    title = f"Credit {'up to ' if declines else ''}{amount} from the bank statement of {period}"
+    return title, [*details, ("Effect", effect)]
+
+
+async def describe_resolution(request: pb.ResolveTransferRequest, engine: PaymentEngine) -> tuple[str, _Details]:
+    """Return the title and the details of an assignment or a dismissal. Raises `RpcError`."""
+    item, account = await check_resolution(engine, request)
+    if item.state in (State.CREDITED, State.DISMISSED):
+        raise FailedPrecondition("this transfer has already been resolved in this way")
+    is_honest = not request.despite_reversal or item.state is State.REVERSED
+    check_field("despite_reversal", is_honest, "must be false, because no reversal has taken the transfer back")
+    transfer = item.transfer
+    assert transfer is not None
+    amount = format_money(transfer.amount_minor, transfer.currency)
+    details = [
+        ("Bank account", f"{transfer.iban} ({transfer.bank})"),
+        ("Booking date", transfer.booking_date),
+        ("Amount", amount),
+        ("Bank's reference", transfer.bank_reference or "None"),
+        ("Unmatched because", _explain(item)),
+        ("Reference names", transfer.account or "No account"),
+    ]
+    subject = (
+        f"a {'reversal' if transfer.is_reversal else 'bank transfer'} of {amount} from {transfer.booking_date}"
+    )
+    if account:
+        title = f"Credit {account} with {subject}"
+        details += [("Account", account), ("Effect", "The account's owner can spend the money immediately.")]
+    else:
+        title = f"Dismiss {subject}"
+        details.append(("Effect", "No money moves, and the entry can never be credited. This cannot be undone."))
+    if warning := warn_of_transfer(item.state, item.entry.is_credit):
+        details.append((WARNING_LABEL, warning))
+    return title, [*details, ("Reason", parse_reason(request.reason))]
+
+
+def _explain(item: Item) -> str:
+    return describe_state(item.state, item.outcome.reason if item.outcome else 0)
+
+
+async def list_import_steps(
+    request: pb.ImportStatementRequest, engine: PaymentEngine, proposed_after: int
+) -> list[ProposalStep]:
+    """Return one step for each entry. Progress is polled, so this does not search the accounts."""
+    try:
+        _, _, currency, items, *_ = await assess(engine, request.statement)
+    except InvalidArgument:  # The bank's IBAN has changed since the proposal was made.
+        return []
+    steps = [
+        _step_of(item, entry.account, currency, proposed_after)
+        for item, entry in zip(items, request.statement.entries, strict=True)
+    ]
+    return await _add_names(engine, steps)
+
+
+def _step_of(item: Item, named: str, currency: str, proposed_after: int) -> ProposalStep:
+    step = ProposalStep(action="Deposit", account=item.account, note=_describe_payer(item))
+    step.amount_minor = _signed_minor(item, currency)
+    if item.state is State.CREDITED:
+        step.state = proposal_pb2.STEP_STATE_DONE
+    elif item.state is State.DECLINED and _is_retried(item, named, proposed_after):
+        step.state, step.note = proposal_pb2.STEP_STATE_LEFT, f"Declined earlier · {step.note}"
+    elif item.state is State.DECLINED:
+        step.state, step.note = proposal_pb2.STEP_STATE_DECLINED, f"{_explain(item)} · {step.note}"
+    elif named and item.state in (State.MATCHED, State.UNMATCHED):
+        step.state, step.account = proposal_pb2.STEP_STATE_LEFT, named
+    elif item.transfer and item.state is not State.DISMISSED:
+        step.action, step.note = "List as unmatched", f"{_explain(item)} · {step.note}"
+        if item.transfer.is_reversal:
+            step.action = "List as a reversal"
+        step.state = proposal_pb2.STEP_STATE_DONE if item.stored else proposal_pb2.STEP_STATE_LEFT
+    else:
+        step.action, step.state = _explain(item), proposal_pb2.STEP_STATE_SKIPPED
+    return step
+
+
+def _is_retried(item: Item, named: str, proposed_after: int) -> bool:
+    assert item.outcome is not None
+    return item.is_creditable and named == item.account and not is_final_decline(item.outcome, proposed_after)
+
+
+async def list_resolution_steps(request: pb.ResolveTransferRequest, engine: PaymentEngine) -> list[ProposalStep]:
+    """Return the one step, which shows the payer's name and text beside the name of the member."""
+    if (item := await find_item(engine, request.id)) is None:
+        return []
+    account = "@".join(split_account(request.account) or ())
+    step = ProposalStep(
+        action="Deposit" if account else "Dismiss",
+        account=account,
+        amount_minor=0 if item.transfer and item.transfer.is_foreign else _signed_minor(item, item.entry.currency),
+        note=_describe_payer(item),
+        state=proposal_pb2.STEP_STATE_LEFT,
+    )
+    if (item.state, item.account) == (State.CREDITED, account) or (item.state is State.DISMISSED and not account):
+        step.state = proposal_pb2.STEP_STATE_DONE
+    return await _add_names(engine, [step])
+
+
+def _signed_minor(item: Item, currency: str) -> int:
+    if item.entry.currency != currency:
+        return 0
+    return item.entry.amount_minor if item.entry.is_credit else -item.entry.amount_minor
+
+
+def _describe_payer(item: Item) -> str:
+    entry = item.entry
+    return " · ".join(filter(None, [entry.booking_date, shorten(entry.counterparty), shorten(entry.text)]))
+
+
+async def _add_names(engine: PaymentEngine, steps: list[ProposalStep]) -> list[ProposalStep]:
+    names = await read_owner_names(engine, {step.account for step in steps})
+    for step in steps:
+        step.name = names[step.account]
+    return steps

@@ -1,0 +1,193 @@
+"""The service that turns the transfers on a real bank's statements into deposits (`nodes.core.closed_loop.bank_transfers`).
+
+An import records all of its transfers in one commit, then orders the deposits, and last closes the records of the
+credited transfers. Wherever it stops, each recorded transfer therefore has a deposit or is in the unmatched list.
+
+An import also retries the declined deposits whose accounts it names. The `Funder` limits a proposal to the
+declines that preceded it, so finishing a proposal never retries a decline that its approver has not seen.
+"""
+
+import asyncio
+import re
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import aclosing, asynccontextmanager
+
+from msgspec.structs import replace
+
+from interbank.v1 import bank_statement_pb2 as pb
+from interbank.v1 import bank_statement_pb2_grpc
+from interbank.v1.payment_pb2 import DeclineReason
+from nodes.core.closed_loop import top_up
+from nodes.core.closed_loop.bank_transfers import BankTransfer, State, is_worth_repeating
+from nodes.core.closed_loop.batches import Row
+from nodes.core.models import Kind
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.services.bank_statements.codec import shorten
+from nodes.gateway.services.bank_statements.outcomes import (
+    ID_PATTERN,
+    MISSING_MAX,
+    Item,
+    check_resolution,
+    encode_items,
+    find_item,
+    match,
+    match_import,
+    page_open_items,
+    position_of,
+    predict_declines,
+    read_items,
+    read_outcomes,
+)
+from nodes.gateway.services.funding.funder import Funder
+from nodes.gateway.services.payments.submitter import actor_of
+from nodes.gateway.services.users.codec import check_field
+from nodes.rpc.context import Context, current_caller
+from nodes.rpc.errors import RETRY_AFTER_S, RpcError, Unavailable
+from nodes.storage.gateway_tables import save_bank_transfers
+
+_PAGE_SIZE_MAX = 100
+_PAGE_TOKEN = re.compile(f"([0-9-]{{10}})_({ID_PATTERN})")
+
+
+class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer):
+    """Implements bank_statement.proto for one term of leadership."""
+
+    def __init__(self, engine: PaymentEngine, audit: PaymentAuditLog, funder: Funder) -> None:
+        self._engine = engine
+        self._audit = audit
+        self._funder = funder
+        self._lock = asyncio.Lock()
+
+    async def PreviewStatement(
+        self, request: pb.PreviewStatementRequest, context: Context
+    ) -> pb.PreviewStatementResponse:
+        """Return the state of each entry."""
+        found = await match(self._engine, request.statement)
+        transfers = await encode_items(self._engine, found.items, found.bank)
+        declines = await predict_declines(self._engine, found.bank, found.items)
+        for item, transfer in zip(found.items, transfers, strict=True):
+            if transfer.id in declines:
+                transfer.reason = DeclineReason.ValueType(declines[transfer.id])
+            elif item.is_creditable and item.state is State.DECLINED:
+                transfer.state, transfer.is_retry = pb.BANK_TRANSFER_STATE_MATCHED, True
+                transfer.ClearField("reason")
+        missing = await encode_items(self._engine, await read_items(self._engine, found.missing[:MISSING_MAX]))
+        return pb.PreviewStatementResponse(transfers=transfers, missing=missing)
+
+    async def ImportStatement(
+        self, request: pb.ImportStatementRequest, context: Context
+    ) -> pb.ImportStatementResponse:
+        """Record a statement's transfers, and credit those whose accounts the request names."""
+        request.actor = actor_of(current_caller(), request.actor)
+        async with self._exclusively():
+            found, due = await match_import(self._engine, request)
+            counts = {"entries": len(found.items), "deposits": len(due)}
+            self._audit.record(
+                current_caller(), "import_statement", iban=found.iban, actor=request.actor, **counts
+            )
+            items = await self._record(found.items, found.paired)
+            try:
+                await self._deposit(
+                    [(item.transfer, item.account) for item in due if item.transfer],
+                    request.actor,
+                    (item.transfer.row_id for item in found.items if item.transfer),
+                )
+            except RpcError:
+                await self._record_outcomes(items)
+                raise
+            items = await self._record_outcomes(items)
+            async for page in page_open_items(self._engine):  # An interrupted call may never be repeated.
+                await self._record([item for item in page if item.state is State.CREDITED])
+        return pb.ImportStatementResponse(transfers=await encode_items(self._engine, items, found.bank))
+
+    async def ListUnmatchedTransfers(
+        self, request: pb.ListUnmatchedTransfersRequest, context: Context
+    ) -> pb.ListUnmatchedTransfersResponse:
+        """Return a page of the unresolved transfers, or the one transfer with an ID."""
+        if request.id:
+            item = await find_item(self._engine, request.id)
+            return pb.ListUnmatchedTransfersResponse(
+                transfers=await encode_items(self._engine, [item] if item else [])
+            )
+        token = _PAGE_TOKEN.fullmatch(request.page_token)
+        check_field("page_token", bool(token) or not request.page_token, "must be the previous next_page_token")
+        size, items = min(request.page_size or _PAGE_SIZE_MAX, _PAGE_SIZE_MAX), list[Item]()
+        async with aclosing(page_open_items(self._engine, (token[1], token[2]) if token else ("", ""))) as pages:
+            async for page in pages:
+                items += [item for item in page if item.state is not State.CREDITED]
+                if len(items) > size:
+                    break
+        return pb.ListUnmatchedTransfersResponse(
+            transfers=await encode_items(self._engine, items[:size]),
+            next_page_token="_".join(position_of(items[size - 1])) if len(items) > size else "",
+        )
+
+    async def ResolveTransfer(
+        self, request: pb.ResolveTransferRequest, context: Context
+    ) -> pb.ResolveTransferResponse:
+        """Credit a recorded transfer to an account, or dismiss it."""
+        request.actor = actor_of(current_caller(), request.actor)
+        async with self._exclusively():
+            item, account = await check_resolution(self._engine, request)
+            transfer = item.transfer
+            assert transfer is not None
+            about = {"transfer": transfer.id, "account": account, "actor": request.actor, "reason": request.reason}
+            self._audit.record(current_caller(), "assign_transfer" if account else "dismiss_transfer", **about)
+            if account:
+                await self._deposit([(transfer, account)], request.actor)
+            else:
+                item = item.updated(replace(transfer, is_dismissed=True), item.outcome)
+            items = await self._record_outcomes([item])
+        return pb.ResolveTransferResponse(transfer=(await encode_items(self._engine, items))[0])
+
+    @asynccontextmanager
+    async def _exclusively(self) -> AsyncIterator[None]:
+        """Keep two imports from both finding a transfer new, and an import from crediting a dismissed one."""
+        async with self._lock:
+            await self._engine.confirm_lease()  # It follows any commit that a cancelled call has queued.
+            yield
+
+    async def _deposit(
+        self, deposits: Sequence[tuple[BankTransfer, str]], actor: str, others: Iterable[str] = ()
+    ) -> None:
+        """Credit each transfer to its account. Raises `Unavailable` if a repeat may credit more of them."""
+        rows = [
+            Row(account, transfer.amount_minor, top_up.MEMO.format(transfer.booking_date), transfer.row_id)
+            for transfer, account in deposits
+        ]
+        decisions = await self._funder.order(Kind.DEPOSIT, rows, actor, others) if rows else []
+        if left := sum(map(is_worth_repeating, decisions)):
+            message = f"the bank was unavailable for {left} of {len(rows)} transfers: repeat the request"
+            raise Unavailable(message, retry_after_s=RETRY_AFTER_S)
+
+    async def _record_outcomes(self, items: Sequence[Item]) -> list[Item]:
+        """Like `_record`, after loading what has become of the transfers' deposits."""
+        outcomes = await read_outcomes(self._engine, [item.transfer for item in items if item.transfer])
+        return await self._record(
+            [
+                item.updated(item.transfer, outcomes.get(item.transfer.row_id)) if item.transfer else item
+                for item in items
+            ]
+        )
+
+    async def _record(self, items: Sequence[Item], others: Sequence[BankTransfer] = ()) -> list[Item]:
+        """Store the new or changed transfers and the ``others`` in one commit, and return the updated items."""
+        records = [_record_of(item) for item in items]
+        changed = [record for item, record in zip(items, records, strict=True) if record and record != item.stored]
+        if changed or others:
+            await self._engine.query(lambda state: state.store.commit(save_bank_transfers([*changed, *others])))
+        return [item._replace(stored=record) for item, record in zip(items, records, strict=True)]
+
+
+def _record_of(item: Item) -> BankTransfer | None:
+    """Return what to store of an item, with the payer's name and text only if staff will need them."""
+    if item.transfer is None:
+        return None
+    if item.state in (State.CREDITED, State.DISMISSED):
+        return item.transfer.close()
+    if item.state is State.MATCHED:  # The commit log would keep them long after the deposit.
+        return replace(item.transfer, text="", counterparty="")
+    if item.stored and (item.stored.text or item.stored.counterparty):  # They are an approver's evidence.
+        return replace(item.transfer, text=item.stored.text, counterparty=item.stored.counterparty)
+    return replace(item.transfer, text=shorten(item.entry.text), counterparty=shorten(item.entry.counterparty))

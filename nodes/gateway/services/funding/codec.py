@@ -1,0 +1,109 @@
+"""Converts between the messages of funding.proto and a `nodes.core.closed_loop.batches.Batch`."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from uuid import UUID
+
+from interbank.money import PAYMENT_MAX
+from interbank.names import format_transaction_id, normalize_account, payment_id_from_key
+from interbank.sanitize import validate_memo
+from interbank.v1 import funding_pb2 as pb
+from interbank.v1.account_pb2 import ChangeAccountRequest
+from interbank.v1.payment_pb2 import DeclineReason, Outcome, TransactionKind
+from nodes.core.closed_loop.batches import Batch, Progress, Row, normalize_row_id, payout_window
+from nodes.core.kinds import FUNDING
+from nodes.core.models import Kind, Transaction
+from nodes.gateway.services.accounts.codec import parse_change
+from nodes.rpc.errors import invalid_fields
+
+_PLACEHOLDER_ID = str(UUID(int=1))
+
+
+def parse_row(kind: Kind, row: Row, currency: str, actor: str) -> Transaction:
+    """Return a row's transaction, whose payment ID the caller must replace. Raises `InvalidArgument`."""
+    return parse_change(
+        ChangeAccountRequest(
+            payment_id=_PLACEHOLDER_ID,
+            kind=TransactionKind.ValueType(kind),
+            account=row.account,
+            amount_minor=row.amount_minor,
+            currency=currency,
+            actor=actor,
+            memo=row.reason,
+        )
+    )
+
+
+def parse_batch(batch: pb.FundingBatch, currency: str, *, is_command: bool = False) -> Batch:
+    """Return a batch in which each malformed row has an error. Raises `InvalidArgument` for any other field."""
+    if int(batch.kind) not in FUNDING:
+        raise invalid_fields(("batch.kind", "must be DEPOSIT or WITHDRAWAL"))
+    try:
+        key = payment_id_from_key(batch.key)
+    except ValueError as error:
+        raise invalid_fields(("batch.key", str(error))) from None
+    if not batch.rows:
+        raise invalid_fields(("batch.rows", "must not be empty"))
+    parsed = Batch(Kind(batch.kind), key, currency, is_command=is_command, window=payout_window(batch.key))
+    add_rows(parsed, batch.rows)
+    return parsed
+
+
+def add_rows(batch: Batch, rows: Iterable[pb.FundingRow]) -> None:
+    """Append rows to a batch. Each malformed row gets an error."""
+    for row in rows:
+        batch.add(_parse_progress(batch.kind, row))
+
+
+def _parse_progress(kind: Kind, message: pb.FundingRow) -> Progress:
+    row = Row(message.account, message.amount_minor, message.reason, line=message.line)
+    try:
+        row = row._replace(account=normalize_account(row.account))
+        if row.amount_minor < (kind is Kind.DEPOSIT):
+            raise ValueError("the amount must be greater than 0")
+        if not row.reason.strip():
+            raise ValueError("the reason must not be empty")
+        if message.row_id:
+            row = row._replace(row_id=normalize_row_id(message.row_id))
+    except ValueError as error:
+        return Progress(row, str(error))
+    try:
+        validate_memo(row.reason)
+    except ValueError as error:
+        return Progress(row, f"the reason {error}")
+    return Progress(row, is_whole_balance=not row.amount_minor)
+
+
+def parse_run(request: pb.RunBatchRequest, currency: str) -> Batch:
+    """Like `parse_batch`, but also raise `InvalidArgument` if a row is malformed or lacks its amount."""
+    batch = parse_batch(request.batch, currency)
+    for index, progress in enumerate(batch.rows):
+        if progress.error or not 0 < progress.row.amount_minor <= PAYMENT_MAX:
+            problem = (
+                progress.error or f"the amount must be greater than 0, and at most {batch.money(PAYMENT_MAX)}"
+            )
+            raise invalid_fields((f"batch.rows[{index}]", problem))
+    return batch
+
+
+def parse_whole_balances(request: pb.RunBatchRequest) -> set[str]:
+    """Return the accounts whose whole balance was previewed. Raises `InvalidArgument`."""
+    try:
+        return {*map(normalize_account, request.whole_balance_accounts)}
+    except ValueError as error:
+        raise invalid_fields(("whole_balance_accounts", str(error))) from None
+
+
+def results_to_proto(
+    progresses: Sequence[Progress], rows: Sequence[pb.FundingRow], names: Mapping[str, str]
+) -> list[pb.FundingResult]:
+    """Return the results of the rows that were parsed from ``rows``. ``names`` has the owners, by account."""
+    results = []
+    for progress, row in zip(progresses, rows, strict=True):
+        result = pb.FundingResult(row=row, name=names.get(progress.row.account, ""), error=progress.error)
+        result.row.account, result.row.amount_minor = progress.row.account, progress.row.amount_minor
+        if decision := progress.decision:
+            result.outcome = Outcome.ValueType(decision.outcome)
+            result.reason = DeclineReason.ValueType(decision.reason)
+            result.transaction_id = format_transaction_id(*decision.transaction.key)
+        results.append(result)
+    return results

@@ -1,0 +1,223 @@
+"""Gathers the records and balances for the rules in `nodes.core.closed_loop.batches`, and describes a proposed batch."""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from functools import partial
+
+from interbank.sanitize import quote
+from interbank.v1 import proposal_pb2
+from interbank.v1.funding_pb2 import RunBatchRequest
+from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE
+from nodes.core.closed_loop.batches import (
+    Batch,
+    Funds,
+    Progress,
+    account_of,
+    describe_largest,
+    is_final_decline,
+    shorten,
+)
+from nodes.core.models import Decision, Kind
+from nodes.gateway.banks.connection import BankConnection
+from nodes.gateway.batch import ReadState
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.registry.people import read_owner_names
+from nodes.gateway.services.funding.attempts import Series, has_row_id, read_series, scan_committed
+from nodes.gateway.services.funding.codec import parse_batch, parse_run, parse_whole_balances
+from nodes.gateway.services.funding.payouts import check_payout
+from nodes.presentation.cautions import WARNING_LABEL
+from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, Unavailable, idempotency_conflict
+from nodes.storage.copy import pages
+
+_PAGE = 500
+_BALANCES_PAGE = 1000
+
+
+async def match_batch(engine: PaymentEngine, batch: Batch) -> dict[str, Series]:
+    """Record in a batch what has become of its rows, and return the series of each account."""
+    accounts, by_account = list(batch.by_account), dict[str, Series]()
+    for start in range(0, len(accounts), _PAGE):
+        page = {
+            account: Series.of_account(account, batch.kind, batch.key)
+            for account in accounts[start : start + _PAGE]
+        }
+        row_ids = (progress.row.row_id for account in page for progress in batch.by_account[account])
+        by_row_id = {row_id: Series.of_row_id(row_id) for row_id in row_ids if row_id}
+        await read_series(engine, [*page.values(), *by_row_id.values()])
+        outcomes = {row_id: outcome for row_id, series in by_row_id.items() if (outcome := series.outcome())}
+        for account, series in page.items():
+            batch.match(account, series.attempts(), outcomes)
+        by_account |= page
+    return by_account
+
+
+def refuse_contradictions(batch: Batch) -> None:
+    """Raise `FailedPrecondition` if `match_batch` has found a row that contradicts a committed transaction."""
+    if error := next((progress.error for progress in batch.rows if progress.error), ""):
+        raise idempotency_conflict("batch.rows", error)
+
+
+async def preview_batch(engine: PaymentEngine, batch: Batch) -> None:
+    """Like `match_batch`, and also check that the banks would accept the rows. Raises `RpcError`."""
+    funds, rooms_minor = await _read_banks(engine, batch)
+    await match_batch(engine, batch)
+    lookalikes, removed = set[tuple[str, int, str]](), defaultdict[str, list[Decision]](list)
+    # No key leads to the accounts that were removed from the file, or to the row IDs that it has lost.
+    async for decision in scan_committed(engine, batch.kind):
+        transaction = decision.transaction
+        if (account := account_of(transaction)) in batch.by_account:
+            if has_row_id(transaction.payment_id):
+                lookalikes.add((account, transaction.amount_minor, transaction.memo))
+        elif transaction.payment_id.startswith(Series.of_account(account, batch.kind, batch.key).prefix):
+            removed[account].append(decision)
+    for account, decisions in removed.items():
+        batch.match(account, decisions[::-1], {})
+    for number, account in enumerate(batch.by_account, 1):
+        batch.check(account, funds.get(account), lookalikes)
+        if not number % _PAGE:
+            await asyncio.sleep(0)  # Let payments continue.
+    for bank, room_minor in rooms_minor.items():
+        batch.check_ceiling(bank, room_minor)
+    if batch.kind is Kind.WITHDRAWAL and (floats := await _find_floats(engine, batch)):
+        batch.warnings.append(f"these balances are cashiers' floats, so do not pay them out: {shorten(floats)}")
+
+
+async def _find_floats(engine: PaymentEngine, batch: Batch) -> list[str]:
+    """Return the accounts of the rows that are left whose owners are cashiers."""
+
+    async def read(page: list[str], state: ReadState) -> list[str]:
+        users = await state.store.registry.load_users({account.partition("@")[0] for account in page})
+        cashiers = {name for name, user in users.items() if user.merchant and user.merchant.is_cashier}
+        return [account for account in page if account.partition("@")[0] in cashiers]
+
+    accounts = dict.fromkeys(progress.row.account for progress in batch.rows if progress.is_left)
+    return [account for page in pages(accounts, _PAGE) for account in await engine.read(partial(read, page))]
+
+
+async def _read_banks(engine: PaymentEngine, batch: Batch) -> tuple[dict[str, Funds], dict[str, int]]:
+    """Return the funds of the batch's accounts and, for deposits, the room under each bank's ceiling."""
+    users, funds, rooms_minor = defaultdict[str, list[str]](list), dict[str, Funds](), dict[str, int]()
+    for account in batch.by_account:
+        user, _, bank = account.partition("@")
+        users[bank].append(user)
+    for bank in sorted(users.keys() & {*engine.banks.connections, *engine.banks.unregistered()}):
+        found, room_minor = await read_bank(engine, bank, users[bank])
+        funds |= found
+        if batch.kind is Kind.DEPOSIT and room_minor is not None:
+            rooms_minor[bank] = room_minor
+        elif batch.kind is Kind.DEPOSIT:
+            batch.warnings.append(f"the ceiling of {bank} cannot be checked, so it may decline some rows")
+    return funds, rooms_minor
+
+
+async def read_bank(engine: PaymentEngine, bank: str, users: Sequence[str]) -> tuple[dict[str, Funds], int | None]:
+    """Return the funds of one or more users by account, and the room under the ceiling if the bank reports it.
+
+    Raises `Unavailable`, or `FailedPrecondition` for a bank with its own ledger.
+    """
+    try:
+        connection = engine.banks.connections[bank]
+        facts = await connection.get_balances(users[0])
+        if facts.has_own_ledger:
+            raise FailedPrecondition(f"{bank} has its own ledger: remove its rows, and enter them there")
+        funds = await _read_funds(connection, users)
+    except (KeyError, ConnectionError):  # A bank has no connection until it has registered.
+        raise Unavailable(f"{bank} is unavailable", retry_after_s=RETRY_AFTER_S) from None
+    return funds, facts.ceiling_room_minor if facts.HasField("ceiling_room_minor") else None
+
+
+async def _read_funds(connection: BankConnection, users: Collection[str]) -> dict[str, Funds]:
+    """Return the funds of at least these users, reading only the pages of accounts that contain one of them."""
+    funds, read_until = {}, ""
+    for user in sorted(users):
+        if user <= read_until:
+            continue
+        own = (await connection.get_balances(user)).balances
+        following = (await connection.list_balances(user, _BALANCES_PAGE)).balances
+        for balance in (*own, *following):
+            is_active = balance.status == ACCOUNT_STATUS_ACTIVE
+            funds[balance.account] = Funds(is_active, balance.posted_minor, balance.available_minor)
+        if len(following) < _BALANCES_PAGE:
+            break
+        read_until = following[-1].account.partition("@")[0]
+    return funds
+
+
+async def describe_batch(
+    request: RunBatchRequest, engine: PaymentEngine, currency: str
+) -> tuple[str, list[tuple[str, str]]]:
+    """Return the title and the details of a proposed batch. Raises `RpcError` if the batch would be refused."""
+    batch = parse_run(request, currency)
+    await match_batch(engine, batch)
+    refuse_contradictions(batch)
+    owed_minor = await check_payout(engine, batch) if batch.window else {}
+    rows, left = [it.row for it in batch.rows], [it.row for it in batch.rows if it.is_left]
+    total = batch.money(sum(row.amount_minor for row in rows))
+    noun = "stalls" if batch.window else "accounts"
+    accounts = f"{len(batch.by_account):,} {noun}" if len(batch.by_account) > 1 else rows[0].account
+    details = [
+        ("Deposits" if batch.kind is Kind.DEPOSIT else "Withdrawals", f"{len(rows):,}"),
+        ("Total", total),
+        ("Largest sum", describe_largest(((row.account, row.amount_minor) for row in left), currency)),
+    ]
+    if done_minor := sum(progress.row.amount_minor for progress in batch.rows if progress.is_done):
+        details.append(("Completed earlier", f"{batch.money(done_minor)}, which is not moved again"))
+    if whole_balances := parse_whole_balances(request):
+        details.append(("Whole balances", f"{len(whole_balances):,}. Money that arrives later is not withdrawn."))
+    for account in sorted(whole_balances):
+        batch.mark_whole_balance(account)
+    await preview_batch(engine, batch)
+    # The console proposes no list that has errors, but an operator can also call the gateway directly.
+    warnings = batch.limit([progress.error for progress in batch.rows if progress.error]) + batch.list_warnings()
+    if batch.window:
+        warnings += batch.limit(
+            [
+                f"{row.account} is owed {batch.money(owed_minor[row.account])}, but is paid only"
+                f" {batch.money(row.amount_minor)}: the rest is included in the next window's payout"
+                for row in left
+                if row.amount_minor < owed_minor[row.account]
+            ]
+        )
+        title = f"Pay out {total} to {accounts} for window {batch.window}"
+        details.append(("Effect", "Each stall is paid once for this window, and no more than it is owed."))
+    else:
+        reasons = list(dict.fromkeys(row.reason for row in rows))
+        title = f"Deposit {total} into" if batch.kind is Kind.DEPOSIT else f"Withdraw {total} from"
+        title += f" {accounts}" + (f": {reasons[0]}" if len(reasons) == 1 else "")
+        scope = "whichever batches contain it" if batch.row_ids else "however often this batch is repeated"
+        effect = f"Each row moves its money once, {scope}."
+        if batch.kind is Kind.WITHDRAWAL:
+            effect += " This is an uploaded list and not a window's payout, so nobody has checked what is owed."
+        details += [("Batch", quote(request.batch.key)), ("Effect", effect), ("Reason", shorten(reasons))]
+    return title, details + [(WARNING_LABEL, warning) for warning in warnings]
+
+
+async def list_batch_steps(
+    request: RunBatchRequest, engine: PaymentEngine, proposed_after: int
+) -> list[proposal_pb2.ProposalStep]:
+    """Return one step for each row of a proposed batch, in the same order. See `is_final_decline`."""
+    batch = parse_batch(request.batch, currency="")  # Only the checks of a preview need the currency.
+    await match_batch(engine, batch)
+    names = await read_owner_names(engine, batch.by_account)
+
+    def to_step(progress: Progress) -> proposal_pb2.ProposalStep:
+        row, state, note = progress.row, proposal_pb2.STEP_STATE_LEFT, progress.error or progress.row.reason
+        if progress.is_done:
+            state = proposal_pb2.STEP_STATE_DONE
+        elif progress.decision and not progress.error:
+            why = progress.decision.reason.name.capitalize().replace("_", " ")
+            if is_final_decline(progress.decision, proposed_after):
+                state, note = proposal_pb2.STEP_STATE_DECLINED, why
+            else:
+                note += f" · Last attempt: {why}"
+        return proposal_pb2.ProposalStep(
+            action=batch.kind.name.capitalize(),
+            account=row.account,
+            name=names.get(row.account, ""),
+            amount_minor=row.amount_minor,
+            note=note,
+            state=state,
+        )
+
+    return [to_step(progress) for progress in batch.rows]

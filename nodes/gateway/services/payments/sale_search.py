@@ -1,0 +1,94 @@
+"""Finds a user's sales by the reference on a receipt, or by the payer's name.
+
+Neither is a term of the search index. A name is resolved to the users who have it, and the index finds their
+payments. For a reference, or for a name that many users have, the sales are scanned for a limited time.
+
+A name is matched only in the form in which the user sees it, and a full name that is typed is shortened to that
+form. Otherwise, a series of searches would reveal the rest of the name.
+"""
+
+import time
+from collections.abc import Callable, Sequence
+from functools import cache
+
+from msgspec.structs import replace
+
+from interbank.names import fold_user, format_transaction_id
+from nodes.core.closed_loop.short_references import parse_short_reference
+from nodes.core.kinds import REFUNDABLE
+from nodes.core.models import Decision, Kind
+from nodes.core.users.display_names import shorten_name
+from nodes.core.users.name_search import NameSearch
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.registry.people import Person, scan_users
+from nodes.gateway.services.payments.search import SCAN_S
+from nodes.gateway.services.payments.views import find_merchant_names, find_person_names
+from nodes.rpc.errors import invalid_fields
+from nodes.storage.interface import GatewayStore
+from nodes.storage.search import terms
+
+_TEXT_MAX = 100
+_PAYERS_MAX = 32
+"""Each payer is one lookup in every node of the index. With more payers, a scan soon fills a page."""
+_KINDS = REFUNDABLE | {Kind.AUTHORIZATION}
+"""The receipt of a sale that is captured later shows the reference of its authorization."""
+
+
+async def restrict_to_sales(engine: PaymentEngine, query: terms.Query, text: str) -> terms.Query:
+    """Narrow a query of a user's history to the candidates for `choose_sales`. Raises `RpcError`."""
+    if len(text) > _TEXT_MAX:
+        raise invalid_fields(("sale_search", f"must have at most {_TEXT_MAX} characters"))
+    categories = query.categories & terms.categories_where(lambda it: it.is_committed and it.kind in _KINDS)
+    reference = parse_short_reference(text)
+    payers = None if reference else await _find_payers(engine, text)
+    clause = terms.by_payers_to(query.user, payers) if payers else terms.by_payee(query.user)
+    # The new clause implies the one that selects the whole history, whose entries are the longest to decode.
+    others = [other for other in query.clauses if other != terms.by_user(query.user)]
+    return replace(query, clauses=(*others, clause), categories=categories, short_reference=reference)
+
+
+def limit_scan(query: terms.Query) -> Callable[[Sequence[Decision]], bool]:
+    """Return a function that takes the sales found so far, and says whether to end the page.
+
+    The newest sale with a reference is nearly always the wanted one, so it is returned at once.
+    """
+    stop_s = time.monotonic() + SCAN_S
+    return lambda found: bool(found and query.short_reference) or time.monotonic() >= stop_s
+
+
+async def choose_sales(store: GatewayStore, read: Sequence[Decision], user: str, text: str) -> list[Decision]:
+    """Return the candidates in which another user paid ``user``, and which match ``text``."""
+    sales = {
+        format_transaction_id(*decision.transaction.key): decision
+        for decision in read
+        if decision.transaction.payee == user != decision.transaction.payer
+    }
+    if parse_short_reference(text):  # The query has checked it.
+        return list(sales.values())
+    names = await find_merchant_names(store, sales.values(), user)
+    names |= await find_person_names(store, sales.values(), user)
+    matches = cache(_match_name(text))
+    return [
+        sale
+        for transaction_id, sale in sales.items()
+        if matches(names.get(transaction_id, ""), sale.transaction.payer)
+    ]
+
+
+async def _find_payers(engine: PaymentEngine, text: str) -> set[str] | None:
+    """Return every user whom ``text`` may mean, or None if there are too many, or too many users to examine."""
+    matches = _match_name(text)
+
+    def is_meant(person: Person) -> bool:
+        return matches(person.merchant_name or shorten_name(person.display_name), person.user)
+
+    users, has_more = await scan_users(engine, lambda _, person: is_meant(person), _PAYERS_MAX, SCAN_S)
+    # The registry may no longer list the payer of an old sale.
+    return None if has_more else {fold_user(text.partition("@")[0]), *(user.name for user in users)}
+
+
+def _match_name(text: str) -> Callable[[str, str], bool]:
+    """Return a predicate on the name that a payee is shown and on the payer's user name."""
+    typed = NameSearch(text.partition("@")[0])
+    shortened = shorten_name(text).casefold() if " " in text.strip() else None
+    return lambda name, payer: typed.matches(name, payer) or name.casefold() == shortened

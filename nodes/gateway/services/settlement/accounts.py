@@ -1,0 +1,206 @@
+"""Calculates each account's opening balance, credits, debits and closing balance for a settlement window.
+
+The sums come from the stored daily turnover (`nodes.storage.turnover`), so only the decisions of the days on which
+the window begins and ends are read. A page covers a range of user names. The gateway keeps nothing between two
+pages, and any leader can serve the next one. The turnover does not distinguish kinds, so the refunds and the
+withdrawals are found in the search index, without reading the payments between them.
+
+An account's initial balance is in its committed OPEN, so its bank may be down or retired. The bank is asked only
+about an account without one, which is in the bank's own ledger, or was created by a recovery or an old release.
+"""
+
+import re
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
+from functools import partial
+
+from msgspec.structs import replace
+
+from interbank.names import is_user_name
+from interbank.v1 import settlement_pb2 as pb
+from nodes.core.models import Decision, Kind
+from nodes.core.settlement import Window
+from nodes.core.users.registry import Merchant
+from nodes.gateway.batch import ReadState
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.account_statements.statements import balance_changes
+from nodes.gateway.services.payments.lookup import find_window
+from nodes.rpc.errors import RETRY_AFTER_S, Unavailable, invalid_fields
+from nodes.rpc.scans import start_scan
+from nodes.storage.search import terms
+from nodes.storage.search.reader import Found, search
+from nodes.storage.turnover import DAY_US, Turnover
+
+_PAGE_ROWS = 500
+_STEP_USERS = 25
+"""A step sums up to two rows for each user and day, and payments wait meanwhile."""
+_STEP_DECISIONS = 500
+_ITEMIZED = terms.categories_where(lambda it: it.is_committed and it.kind in (Kind.REFUND, Kind.WITHDRAWAL))
+_AFTER_ALL_NAMES = "~"
+_PAGE_TOKEN = re.compile(r"([0-9]{1,19})/(.+)")
+
+
+@dataclass(slots=True)
+class _Account:
+    """The figures of one account. Those of the ``divided`` days, which cross an end of the window, are missing."""
+
+    merchant: Merchant | None = None
+    display_name: str = ""
+    is_pending: bool = False
+    has_open: bool = False
+    is_in_use: bool = False
+    """Whether a decision up to the end of the window has opened the account or changed its balance."""
+    opening_minor: int = 0
+    in_minor: int = 0
+    out_minor: int = 0
+    itemized_minor: Counter[Kind] = field(default_factory=Counter)
+    """The parts of ``out_minor`` that are refunds and withdrawals."""
+    divided: list[Turnover] = field(default_factory=list)
+
+    def add(self, window: Window, sequence: int, change_minor: int) -> None:
+        if sequence > window.until:
+            return
+        self.is_in_use = True
+        if sequence <= window.after:
+            self.opening_minor += change_minor
+        elif change_minor > 0:
+            self.in_minor += change_minor
+        else:
+            self.out_minor -= change_minor
+
+
+async def list_window_accounts(
+    engine: PaymentEngine, request: pb.ListWindowAccountsRequest
+) -> pb.ListWindowAccountsResponse:
+    """Return one page of a window's accounts, as described in settlement.proto. Raises `RpcError`."""
+    if not request.number:
+        raise invalid_fields(("number", "must be the number of a window"))
+    has_time, after = start_scan(), ""
+    window = await engine.query(lambda state: find_window(state, request.number))
+    if request.page_token:
+        token = _PAGE_TOKEN.fullmatch(request.page_token)
+        if not (token and window.after <= int(token[1]) <= window.until and is_user_name(token[2])):
+            raise invalid_fields(("page_token", "must be the next_page_token of the previous page"))
+        # The open window grows, but all pages must end at the same decision.
+        window, after = replace(window, until=int(token[1])), token[2]
+    settings = await engine.query(lambda state: state.store.registry.newest_banks())
+    page, own_ledgers = pb.ListWindowAccountsResponse(currency=settings.currency if settings else ""), set[str]()
+    while True:
+        accounts, after = await engine.read(partial(_read_step, window, after, request.merchants_only))
+        for (user, bank), account in accounts.items():
+            await _add_divided_days(engine, window, user, bank, account)
+        await _itemize_debits(engine, window, accounts)
+        for (user, bank), account in sorted(accounts.items()):
+            if row := await _describe(engine, user, bank, account, own_ledgers):
+                page.accounts.append(row)
+        if after == _AFTER_ALL_NAMES:
+            return page
+        if len(page.accounts) >= _PAGE_ROWS or not has_time():
+            page.next_page_token = f"{window.until}/{after}"
+            return page
+
+
+async def _read_step(
+    window: Window, after: str, merchants_only: bool, state: ReadState
+) -> tuple[dict[tuple[str, str], _Account], str]:
+    """Return the accounts of the users who follow ``after``, by user and bank, and the last name covered."""
+    store, accounts = state.store, defaultdict[tuple[str, str], _Account](_Account)
+    users = await store.registry.read_users(after, _STEP_USERS)
+    last = users[-1].name if len(users) == _STEP_USERS else _AFTER_ALL_NAMES
+    if merchants_only and not (users := [user for user in users if user.merchant]):
+        return {}, last
+    names = await store.registry.load_display_names([user.name for user in users])
+    pending = await store.registry.load_pending([user.name for user in users])
+    for user in users:
+        for listed in user.accounts:
+            is_pending = listed.bank in pending.get(user.name, ())
+            accounts[user.name, listed.bank] = _Account(user.merchant, names.get(user.name, ""), is_pending)
+    # This also finds the users whose payments a recovery has rescued, but whose registration it has lost.
+    for name, turnover in await store.window_turnover(after, last, window.after, window.until):
+        if merchants_only and not any(user.name == name for user in users):
+            continue
+        account, sign = accounts[name, turnover.bank], 1 if turnover.is_credit else -1
+        if any(turnover.first_sequence <= end < turnover.last_sequence for end in (window.after, window.until)):
+            account.divided.append(turnover)
+        else:
+            account.add(window, turnover.last_sequence, sign * turnover.sum_minor)
+    for name in {name for name, _ in accounts}:
+        for decision in await store.opens_of(name):
+            if decision.is_committed:
+                account = accounts[name, decision.transaction.payee_bank]
+                account.has_open = True
+                account.add(window, decision.sequence, decision.transaction.amount_minor)
+    return accounts, last
+
+
+async def _add_divided_days(
+    engine: PaymentEngine, window: Window, user: str, bank: str, account: _Account
+) -> None:
+    for turnover in account.divided:
+        after, until = turnover.first_sequence - 1, min(turnover.last_sequence, window.until)
+        limit = min(turnover.movement_count + 1, _STEP_DECISIONS)  # Most accounts have few movements in a day.
+        while after < until and (decisions := await engine.read(partial(_read_history, user, after, limit))):
+            after, limit = decisions[-1].sequence, min(4 * limit, _STEP_DECISIONS)
+            for decision, changed_bank, change_minor in balance_changes(user, decisions):
+                key = decision.decided_at_us // DAY_US, changed_bank, change_minor > 0
+                if key == (turnover.day, bank, turnover.is_credit) and decision.sequence <= until:
+                    account.add(window, decision.sequence, change_minor)
+
+
+async def _read_history(user: str, after: int, limit: int, state: ReadState) -> list[Decision]:
+    return await state.store.history_after(user, after, limit)
+
+
+async def _itemize_debits(
+    engine: PaymentEngine, window: Window, accounts: dict[tuple[str, str], _Account]
+) -> None:
+    payers = {user for (user, _), account in accounts.items() if account.out_minor}
+    query, rest = terms.Query((terms.by_payers(payers),), _ITEMIZED), range(window.after + 1, window.until + 1)
+    while payers and rest:
+        decisions, rest = await engine.read(partial(_search, query, rest))
+        for decision in decisions:
+            transaction = decision.transaction
+            if account := accounts.get((transaction.payer, transaction.payer_bank)):
+                account.itemized_minor[transaction.kind] += transaction.amount_minor
+
+
+async def _search(query: terms.Query, sequences: range, state: ReadState) -> Found:
+    return await search(state.store, query, sequences, _STEP_DECISIONS)
+
+
+async def _describe(
+    engine: PaymentEngine, user: str, bank: str, account: _Account, own_ledgers: set[str]
+) -> pb.WindowAccount | None:
+    """Return an account's row, if it has one. ``own_ledgers`` collects the banks that need not be asked again."""
+    is_retired, is_listed = not engine.banks.is_allowed(bank), account.is_in_use
+    opening_minor = account.opening_minor if account.has_open else None
+    if not (account.has_open or is_retired or bank in own_ledgers):
+        try:
+            found = await engine.banks.connections[bank].get_balances(user)
+        except (KeyError, ConnectionError):  # A bank has no connection until it has registered.
+            if account.is_pending and not account.is_in_use:
+                return None
+            raise Unavailable(
+                f"{bank} is unavailable, so its accounts cannot be listed; retry when it is back",
+                retry_after_s=RETRY_AFTER_S,
+            ) from None
+        if found.has_own_ledger:
+            own_ledgers.add(bank)
+        elif found.balances:
+            opening_minor, is_listed = account.opening_minor + found.opening_minor, True
+    if not is_listed:
+        return None
+    return pb.WindowAccount(
+        account=f"{user}@{bank}",
+        merchant_name=account.merchant.name if account.merchant else "",
+        is_cashier=bool(account.merchant and account.merchant.is_cashier),
+        display_name=account.display_name,
+        opening_minor="" if opening_minor is None else str(opening_minor),
+        in_minor=str(account.in_minor),
+        out_minor=str(account.out_minor),
+        refunds_minor=str(account.itemized_minor[Kind.REFUND]),
+        withdrawals_minor=str(account.itemized_minor[Kind.WITHDRAWAL]),
+        closing_minor="" if opening_minor is None else str(opening_minor + account.in_minor - account.out_minor),
+        has_own_ledger=bank in own_ledgers,
+        is_bank_retired=is_retired,
+    )

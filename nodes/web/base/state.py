@@ -1,0 +1,46 @@
+"""The state that every screen needs: the process's options and its connection to the gateway."""
+
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from cachetools import TTLCache
+from fastapi import Depends, Request
+
+from interbank.v1.checkout_pb2 import GetCheckoutResponse
+from nodes.http_server.gateway import Gateway
+from nodes.http_server.server import WebServer
+from nodes.web.base.link_watcher import LinkWatcher
+from nodes.web.options import ConsoleOptions
+
+_CACHE_S = 2.0
+"""How long the visitors of the approval page share an answer of the gateway. No such answer grants access."""
+
+
+@dataclass(frozen=True, slots=True)
+class Console:
+    """The state of a console process, which all requests share."""
+
+    config: ConsoleOptions
+    server: WebServer
+    gateway: Gateway
+    links: LinkWatcher = field(default_factory=LinkWatcher, kw_only=True)
+    providers: TTLCache[None, list[str]] = field(default_factory=lambda: TTLCache(1, _CACHE_S), kw_only=True)
+    """The login providers that the approval page offers."""
+    merchants: TTLCache[str, GetCheckoutResponse] = field(
+        default_factory=lambda: TTLCache(1024, _CACHE_S), kw_only=True
+    )
+    """What visitors see of the merchants whose printed codes have just been scanned, by account."""
+
+    @property
+    def waiting_proposals(self) -> int | None:
+        """The number of proposals waiting for a second operator, or None if this process shows no proposals."""
+        return None
+
+
+async def current_console(request: Request) -> Console:
+    """Return the state of the process that serves the request."""
+    console: Console = request.app.state.console
+    return console
+
+
+CurrentConsole = Annotated[Console, Depends(current_console)]

@@ -1,0 +1,227 @@
+"""The screens for a customer's mandates, and for a merchant's payment requests and charges.
+
+As in `nodes.web.customers.wallet.account`, each form contains its idempotency key, so it is safe to submit it again.
+"""
+
+from contextlib import suppress
+from typing import Annotated, Literal
+from urllib.parse import quote
+
+from fastapi import APIRouter, Form, Query, Request, Response
+from pydantic import BaseModel, Field
+
+from interbank import ClientError, InvalidArgument, NotFound, PermissionDenied, TransactionResult, Unauthenticated
+from interbank.models import Balances, lookup_request, new_payment_id, parse_name
+from interbank.v1 import checkout_pb2 as pb
+from interbank.v1 import payment_pb2
+from nodes.core.payment_requests import REQUEST_DEFAULT_S, REQUEST_MAX_S
+from nodes.presentation.mandates import PERIODS
+from nodes.web.base.amounts import read_amount
+from nodes.web.base.pages import load_page, page, receipt, redirect
+from nodes.web.base.problems import localize
+from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
+from nodes.web.base.state import Console, CurrentConsole
+
+router = APIRouter(prefix="/account")
+
+
+def _minor(text: str, currency: str) -> int:
+    """Return the amount in a field, or 0 if it is empty. Raises `InvalidArgument`."""
+    return read_amount(text, currency) if text else 0
+
+
+def answer_with_error(request: Request, error: ClientError, payment_id: str) -> Response:
+    """Show an error by replacing only the form's message. The form keeps its idempotency key."""
+    if isinstance(error, Unauthenticated | PermissionDenied):
+        raise error
+    problem = localize(error)
+    context = {"problem": problem, "is_unknown": error.may_have_moved, "payment_id": payment_id}
+    return page(request, "account_answer.html.j2", problem.status, **context)
+
+
+# -- mandates -------------------------------------------------------------------
+
+
+@router.get("/mandates")
+async def list_mandates(
+    request: Request, console: CurrentConsole, session: CurrentSession, user: str = "", after: str = ""
+) -> Response:
+    """Show the mandates that the user has granted or received."""
+    if session.role == "auditor" and not user:
+        return redirect("/accounts")
+    query = pb.ListMandatesRequest(page_token=after, user=user)
+    listed = await session.call(console, lambda gateway: gateway.checkout.ListMandates, query)
+    return page(request, "account_mandates.html.j2", user=user, after=after, listed=listed)
+
+
+@router.get("/mandates/{mandate_id}")
+async def show_mandate(
+    request: Request, console: CurrentConsole, session: CurrentSession, mandate_id: str, user: str = ""
+) -> Response:
+    """Show one mandate. Its merchant also sees the form for charging it."""
+    query = pb.GetMandateRequest(mandate_id=mandate_id, user=user)
+    found = await session.call(console, lambda gateway: gateway.checkout.GetMandate, query)
+    return page(request, "account_mandate.html.j2", user=user, mandate=found.mandate, payment_id=new_payment_id())
+
+
+@router.post("/mandates/{mandate_id}/revoke")
+async def revoke_mandate(console: CurrentConsole, session: CurrentSession, mandate_id: str) -> Response:
+    """Revoke a mandate, as its payer or its merchant."""
+    order = pb.RevokeMandateRequest(mandate_id=mandate_id)
+    await session.call(console, lambda gateway: gateway.checkout.RevokeMandate, order)
+    return load_page(f"/account/mandates/{quote(mandate_id)}")
+
+
+class _Charge(BaseModel):
+    """The fields of the form."""
+
+    payment_id: str
+    amount: str = ""
+    memo: str = ""
+
+
+@router.post("/mandates/{mandate_id}/charges", dependencies=[requires_role_for("CheckoutService/Charge")])
+async def charge(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    mandate_id: str,
+    form: Annotated[_Charge, Form()],
+) -> Response:
+    """Submit a charge under a mandate once, and show its receipt or the reason why it failed."""
+    try:
+        amount_minor = _minor(form.amount, console.config.currency)
+        order = pb.ChargeRequest(
+            payment_id=form.payment_id, mandate_id=mandate_id, amount_minor=amount_minor, memo=form.memo
+        )
+        answer = await session.call(console, lambda gateway: gateway.checkout.Charge, order)
+        result = TransactionResult.from_proto(answer.payment)
+    except ClientError as error:
+        return answer_with_error(request, error, form.payment_id)
+    if result.outcome == "declined":
+        return page(request, "account_answer.html.j2", 402, declined=result, payment_id=new_payment_id())
+    return receipt(request, "account_charged.html.j2", result=result)
+
+
+# -- payment requests -----------------------------------------------------------
+
+
+class _RequestSearch(BaseModel):
+    """The query for a page of the payment requests of ``user``, which defaults to the logged-in user.
+
+    ``q`` is an order number, an idempotency key or an ID.
+    """
+
+    user: str = ""
+    after: str = ""
+    q: str = ""
+    status: Literal["", "open", "paid", "cancelled", "expired"] = ""
+
+
+@router.get("/requests")
+async def list_requests(
+    request: Request, console: CurrentConsole, session: CurrentSession, search: Annotated[_RequestSearch, Query()]
+) -> Response:
+    """Show the user's payment requests that match a search. A merchant also sees the form for a new request."""
+    if session.role == "auditor" and not search.user:
+        return redirect("/accounts")
+    listed = await _search_requests(console, session, search)
+    own = payment_pb2.GetBalanceRequest(user=search.user)
+    funds = Balances.from_proto(await session.call(console, lambda gateway: gateway.payments.GetBalance, own))
+    context = {"user": search.user, "after": search.after, "search": search, "listed": listed, "funds": funds}
+    return page(request, "account_requests.html.j2", 200, payment_id=new_payment_id(), **context)
+
+
+async def _search_requests(
+    console: Console, session: Session, search: _RequestSearch
+) -> pb.ListPaymentRequestsResponse:
+    """Return the request whose key or ID is the search text, followed by the requests with that end-to-end ID."""
+    status = pb.PaymentRequestStatus.Value(f"PAYMENT_REQUEST_STATUS_{search.status.upper() or 'UNSPECIFIED'}")
+    query = pb.ListPaymentRequestsRequest(
+        page_token=search.after, user=search.user, status=status, end_to_end_id=search.q
+    )
+    listed = await session.call(console, lambda gateway: gateway.checkout.ListPaymentRequests, query)
+    named = await _find_named_request(console, session, search.q, search.user) if search.q else None
+    if named and named.end_to_end_id != search.q and not search.after and status in (0, named.status):
+        listed.payment_requests.insert(0, named)
+    return listed
+
+
+async def _find_named_request(
+    console: Console, session: Session, name: str, user: str
+) -> pb.PaymentRequest | None:
+    """Return the payment request with this key or ID, or else the request of the transaction that has it."""
+
+    async def get_request(request_id: str) -> pb.PaymentRequest:
+        query = pb.GetPaymentRequestRequest(request_id=request_id, user=user)
+        found = await session.call(console, lambda gateway: gateway.checkout.GetPaymentRequest, query)
+        return found.payment_request
+
+    with suppress(NotFound, InvalidArgument):
+        return await get_request(parse_name(name))
+    with suppress(NotFound, InvalidArgument):
+        found = await session.call(
+            console, lambda gateway: gateway.payments.GetPayment, lookup_request(name, user)
+        )
+        if request_id := found.payment.request_transaction_id:
+            return await get_request(request_id)
+    return None
+
+
+class NewRequest(BaseModel):
+    """The fields of the form. With a ``period``, the request asks for a mandate."""
+
+    payment_id: str
+    bank: str = ""
+    amount: str = ""
+    description: str = ""
+    order_number: str = ""
+    payer: str = ""
+    expires_in_s: int = Field(REQUEST_DEFAULT_S, gt=0, le=REQUEST_MAX_S)
+    capture: Literal["automatic", "manual"] = "automatic"
+    period: str = Field("", pattern=f"^({'|'.join(PERIODS)})?$")
+    per_charge: str = ""
+    per_period: str = ""
+
+    async def create(self, console: Console, session: Session) -> pb.PaymentRequest:
+        """Create the payment request at the gateway. Raises `ClientError`."""
+        currency = console.config.currency
+        message = pb.CreatePaymentRequestRequest(
+            request_id=self.payment_id,
+            payee_account=f"{session.user}@{self.bank}",
+            amount_minor=_minor(self.amount, currency),
+            currency=currency,
+            description=self.description,
+            end_to_end_id=self.order_number,
+            payer=self.payer,
+            is_manual_capture=self.capture == "manual",
+        )
+        message.expires_in.FromSeconds(self.expires_in_s)
+        if self.period or self.per_charge or self.per_period:
+            message.mandate.period = pb.Period.Value(f"PERIOD_{self.period.upper() or 'UNSPECIFIED'}")
+            message.mandate.per_charge_minor = _minor(self.per_charge, currency)
+            message.mandate.per_period_minor = _minor(self.per_period, currency)
+        created = await session.call(console, lambda gateway: gateway.checkout.CreatePaymentRequest, message)
+        return created.payment_request
+
+
+@router.post("/requests", dependencies=[requires_role_for("CheckoutService/CreatePaymentRequest")])
+async def create_request(
+    request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[NewRequest, Form()]
+) -> Response:
+    """Create a payment request, and replace the form with its payment link."""
+    try:
+        created = await form.create(console, session)
+    except ClientError as error:
+        return answer_with_error(request, error, form.payment_id)
+    response = receipt(request, "account_requested.html.j2", created=created)
+    response.headers["HX-Trigger"] = "request-created"  # The list beside the form reloads.
+    return response
+
+
+@router.post("/requests/{request_id}/cancel")
+async def cancel_request(console: CurrentConsole, session: CurrentSession, request_id: str) -> Response:
+    """Cancel a payment request and reload the list, which shows whether it was cancelled or paid first."""
+    order = pb.CancelPaymentRequestRequest(request_id=request_id)
+    await session.call(console, lambda gateway: gateway.checkout.CancelPaymentRequest, order)
+    return load_page("/account/requests")

@@ -1,0 +1,56 @@
+"""The screen on which a stall's owner pairs and unpairs tills. `nodes.web.customers.merchant.till` serves the tills."""
+
+from typing import Annotated
+
+from fastapi import APIRouter, Form, Request, Response
+
+from interbank import ApiKey, ClientError, NotFound, Unauthenticated
+from interbank.v1 import api_key_pb2 as pb
+from interbank.v1.access_pb2 import SCOPE_PAIRING
+from nodes.core.users.api_keys import PAIRING_LIFETIME_S_MAX
+from nodes.web.base.pages import load_page, page, receipt
+from nodes.web.base.problems import localize
+from nodes.web.base.sessions import CurrentSession, requires_role_for
+from nodes.web.base.state import CurrentConsole
+
+_Field = Annotated[str, Form()]
+
+router = APIRouter(prefix="/account/tills", dependencies=[requires_role_for("ApiKeyService/CreateApiKey")])
+
+
+@router.get("")
+async def list_tills(
+    request: Request, console: CurrentConsole, session: CurrentSession, *, was_used: bool = False
+) -> Response:
+    """Show the paired tills and the unused codes, and the form for another code."""
+    listed = await session.call(console, lambda gateway: gateway.api_keys.ListApiKeys, pb.ListApiKeysRequest())
+    return page(request, "tills.html.j2", keys=[*map(ApiKey.from_proto, listed.api_keys)], was_used=was_used)
+
+
+@router.post("")
+async def create_code(
+    request: Request, console: CurrentConsole, session: CurrentSession, name: _Field = "", password: _Field = ""
+) -> Response:
+    """Create a pairing code, and replace the form with it."""
+    order = pb.CreateApiKeyRequest(name=name, password=password, scopes=[SCOPE_PAIRING])
+    order.expires_in.FromSeconds(PAIRING_LIFETIME_S_MAX)
+    try:
+        created = await session.call(console, lambda gateway: gateway.api_keys.CreateApiKey, order)
+    except Unauthenticated:
+        raise
+    except ClientError as error:
+        problem, is_full = localize(error), error.reason == "TOO_MANY_API_KEYS"
+        return page(request, "tills_answer.html.j2", problem.status, problem=problem, is_full=is_full)
+    url = console.config.link(f"/till/pair#{created.secret}")
+    return receipt(request, "tills_code.html.j2", code=created.api_key, url=url)
+
+
+@router.post("/{key_id}/unpair")
+async def unpair(console: CurrentConsole, session: CurrentSession, key_id: str) -> Response:
+    """Revoke a till or an unused code."""
+    order = pb.RevokeApiKeyRequest(id=key_id)
+    try:
+        await session.call(console, lambda gateway: gateway.api_keys.RevokeApiKey, order)
+    except NotFound:  # The code has been used since the list was shown, and a working till has replaced it.
+        return load_page(f"{router.prefix}?was_used=true")
+    return load_page(router.prefix)

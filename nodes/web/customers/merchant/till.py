@@ -1,0 +1,237 @@
+"""The pages of a phone that is paired as a stall's till.
+
+The phone keeps the till's API key in a cookie of its own, which only these pages use. Pairing therefore neither
+uses nor changes a login in the same browser. The cookie needs no signature, because the gateway checks the key
+whenever a page reads anything, and it therefore outlasts the console's certificate.
+
+A pairing link has its code in the fragment, which neither a link preview nor a proxy's log receives.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
+from hashlib import sha256
+from typing import Annotated, Any, NamedTuple
+
+from fastapi import APIRouter, Depends, Form, Request, Response
+
+from interbank import ClientError, PaymentView, PermissionDenied, Unauthenticated, Unavailable
+from interbank.api_key_format import api_key_id, user_of_api_key
+from interbank.deadlines import deadlines
+from interbank.v1.api_key_pb2 import PairTillRequest, RevokeApiKeyRequest
+from interbank.v1.feed_pb2 import WatchTillRequest, WatchTillResponse
+from nodes.common.clock import clock
+from nodes.web.base import cookie_jar, pages
+from nodes.web.base.cookies import till_cookie_name
+from nodes.web.base.pages import load_page, page, redirect, render
+from nodes.web.base.problems import localize
+from nodes.web.base.sessions import Session, require_csrf_token, source_address
+from nodes.web.base.state import Console, CurrentConsole
+from nodes.web.base.trimming import LinkToken
+from nodes.web.base.watches import CurrentWatch, Watch
+from nodes.web.customers.merchant import sale
+
+_RETRY_S = 5
+
+router = APIRouter(prefix="/till")
+
+
+class _Till(NamedTuple):
+    """The contents of a till's cookie. ``shift_started_at_us`` is 0 in the first shift."""
+
+    caller: Session
+    shift_started_at_us: int = 0
+
+    async def watch(
+        self, console: Console, request_id: str = "", *, sale_only: bool = True
+    ) -> AsyncGenerator[WatchTillResponse, None]:
+        query = WatchTillRequest(request_id=request_id, sale_only=sale_only)
+        query.shift_started_at.seconds, microseconds = divmod(self.shift_started_at_us, 1_000_000)
+        query.shift_started_at.nanos = microseconds * 1000
+        with console.gateway.connect() as gateway:
+            call = gateway.feed.WatchTill(query, metadata=self.caller.metadata)
+            try:
+                async for view in call:
+                    yield view
+            finally:
+                call.cancel()
+
+    def save(self, request: Request, console: Console, response: Response) -> Response:
+        name, value = till_cookie_name(console.server.tls), f"{self.shift_started_at_us}.{self.caller.token}"
+        cookie_jar.set_cookie(request, response, name, value, max_age_s=cookie_jar.LIFETIME_S_MAX)
+        return response
+
+
+class _Helper(sale.Seller):
+    """A helper who sells at a till."""
+
+    path = router.prefix
+
+    async def read(self, request_id: str, watch: Watch | None = None) -> WatchTillResponse:
+        return await _first(_Till(self.caller).watch(self.console, request_id), watch)
+
+    async def read_banks(self, view: WatchTillResponse, /) -> list[str]:
+        return list(view.banks)
+
+    async def read_payer_name(self, view: WatchTillResponse) -> str:
+        return view.payer_names.get(view.sale.payment_transaction_id, "")
+
+
+async def _first(views: AsyncGenerator[WatchTillResponse, None], watch: Watch | None = None) -> WatchTillResponse:
+    """Return the current view, and make ``watch`` expect the next one."""
+
+    async def wait_for_change() -> None:
+        async with aclosing(views):
+            await anext(views)
+
+    try:
+        async with asyncio.timeout(deadlines.call_s):
+            view = await anext(views)
+    except TimeoutError:
+        raise Unavailable("the service did not respond in time") from None
+    if watch:
+        watch.expect(wait_for_change())
+    else:
+        await views.aclose()
+    return view
+
+
+def _as_caller(request: Request, key: str) -> Session:
+    if request.app.state.console.config.passkeys_only:
+        raise Unauthenticated("this browser is not paired as a till")
+    try:
+        user = user_of_api_key(key)
+    except ValueError:
+        raise Unauthenticated("this browser is not paired as a till") from None
+    return Session(key, sha256(f"csrf {key}".encode()).hexdigest(), user, host=source_address(request))
+
+
+def _read_cookie(request: Request, console: Console) -> _Till:
+    start, _, key = cookie_jar.get_cookie(request, till_cookie_name(console.server.tls)).partition(".")
+    return _Till(_as_caller(request, key), int(start[:18]) if start.isdecimal() else 0)
+
+
+async def _current_till(request: Request, console: CurrentConsole) -> _Till:
+    till = _read_cookie(request, console)
+    await require_csrf_token(request, till.caller)
+    return till
+
+
+_CurrentTill = Annotated[_Till, Depends(_current_till)]
+
+
+async def _paired_stall(request: Request, console: Console) -> str:
+    """Return the name of the stall whose till this browser is, or "". Raises `ClientError` if that is unknown."""
+    with suppress(Unauthenticated, PermissionDenied):
+        return (await _first(_read_cookie(request, console).watch(console))).merchant_name
+    return ""
+
+
+@router.get("/pair")
+@router.head("/pair")
+async def pairing_page(request: Request) -> Response:
+    """Show the page whose script has the code in its URL checked."""
+    return page(request, "till_pair.html.j2")
+
+
+@router.post("/pair")
+async def pair(
+    request: Request,
+    console: CurrentConsole,
+    token: Annotated[LinkToken, Form()] = "",
+    is_confirmed: Annotated[bool, Form()] = False,
+) -> Response:
+    """Say which stall a code belongs to or, once the person has confirmed that, use the code.
+
+    A working till is never paired again, because a customer's link could then divert its sales to another stall.
+    """
+    if stall := await _paired_stall(request, console):
+        return page(request, "till_pair_step.html.j2", 409, step="taken", stall=stall)
+    order = PairTillRequest(validate_only=not is_confirmed)
+    try:
+        paired = await _as_caller(request, token).call(console, lambda gateway: gateway.api_keys.PairTill, order)
+    except (Unauthenticated, PermissionDenied):
+        return page(request, "till_pair_step.html.j2", 404, step="invalid")
+    if not is_confirmed:
+        return page(request, "till_pair_step.html.j2", step="confirm", stall=paired.merchant_name)
+    return _Till(_as_caller(request, paired.secret)).save(request, console, load_page(router.prefix))
+
+
+async def _current_helper(console: CurrentConsole, till: _CurrentTill) -> _Helper:
+    return _Helper(console, till.caller)
+
+
+sale.add_routes(router, "", _current_helper)
+
+
+@router.get("")
+async def show(request: Request, console: CurrentConsole, till: _CurrentTill) -> Response:
+    """Show the sale screen."""
+    return till.save(request, console, await sale.show(request, _Helper(console, till.caller)))
+
+
+@router.get("/payments")
+async def list_received(request: Request, console: CurrentConsole, till: _CurrentTill) -> Response:
+    """Show the shift, and the newest payments to the whole stall."""
+    view = await _first(till.watch(console, sale_only=False))
+    return page(request, "till.html.j2", csrf_token=till.caller.csrf_token, **_describe(view))
+
+
+@router.get("/live")
+async def list_live(
+    request: Request, console: CurrentConsole, till: _CurrentTill, watch: CurrentWatch
+) -> Response:
+    """Stream updates to the shift and the payments, until the till is unpaired."""
+
+    async def fragment() -> str:
+        view = await _first(till.watch(console, sale_only=False), watch)
+        return render(request, "account_received.html.j2", **_describe(view))
+
+    return await watch.stream(request, fragment)
+
+
+@router.post("/shift")
+async def start_shift(request: Request, console: CurrentConsole, till: _CurrentTill) -> Response:
+    """Count this phone's total from now on."""
+    return _Till(till.caller, clock.now_us()).save(request, console, load_page(f"{router.prefix}/payments"))
+
+
+@router.post("/leave")
+async def leave(request: Request, console: CurrentConsole, till: _CurrentTill) -> Response:
+    """Revoke the till's key and make the browser forget it, so that nobody is stuck with an unwanted pairing."""
+    order = RevokeApiKeyRequest(id=api_key_id(till.caller.token))
+    with suppress(Unauthenticated):  # The key has already stopped working.
+        await till.caller.call(console, lambda gateway: gateway.api_keys.RevokeApiKey, order)
+    cookie_jar.delete_cookie(request, response := load_page(router.prefix), till_cookie_name(console.server.tls))
+    return response
+
+
+def _describe(view: WatchTillResponse) -> dict[str, Any]:
+    received = [*map(PaymentView.from_proto, view.payments)]
+    return {"till": view, "received": received, "names": view.payer_names, "now_s": clock.now_s()}
+
+
+async def respond_with_error(request: Request, error: Exception) -> Response:
+    """Respond to an error on a till's page or on the first screen. A till is never asked to log in."""
+    problem = localize(error)
+    if request.url.path == "/":
+        if problem.status == 401 and await _may_be_till(request):
+            return redirect(router.prefix)
+    elif problem.status == 401 and "hx-request" in request.headers:
+        return load_page(router.prefix)
+    elif problem.status == 401:
+        # The cookie stays, because the till works again if its owner was only locked for a while.
+        return page(request, "till_unpaired.html.j2", 401)
+    elif isinstance(error, ClientError) and problem.status >= 500:
+        # The original message may contain an internal address, and nobody has been authenticated.
+        response = await pages.respond_with_error(request, Unavailable("the service is unavailable at the moment"))
+        response.headers["Refresh"] = str(_RETRY_S)
+        return response
+    return await pages.respond_with_error(request, error)
+
+
+async def _may_be_till(request: Request) -> bool:
+    try:
+        return bool(await _paired_stall(request, request.app.state.console))
+    except ClientError:
+        return True

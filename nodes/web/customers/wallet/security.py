@@ -1,0 +1,93 @@
+"""The Security screen, on which users end their sessions, change their password and see their passkeys."""
+
+from typing import Annotated
+
+from fastapi import APIRouter, Form, Request, Response
+
+from interbank import ApiKey, Unauthenticated
+from interbank.v1 import api_key_pb2, checkout_pb2, passkey_pb2
+from interbank.v1 import payment_pb2 as pb
+from nodes.web.base.i18n import _
+from nodes.web.base.pages import load_page, page
+from nodes.web.base.problems import FormError
+from nodes.web.base.sessions import CurrentSession, Session, start_session
+from nodes.web.base.state import Console, CurrentConsole
+
+_Field = Annotated[str, Form(min_length=1)]
+
+router = APIRouter(prefix="/security")
+
+
+@router.get("")
+async def security(
+    request: Request, console: CurrentConsole, session: CurrentSession, changed: bool = False
+) -> Response:
+    """Show the user's passkeys and sessions.
+
+    ``changed`` is true just after the user has changed their password or added their first passkey.
+    """
+    listed = await session.call(console, lambda gateway: gateway.payments.ListSessions, pb.ListSessionsRequest())
+    mandates = await _active_mandates(console, session) if changed and session.role == "customer" else []
+    own = await session.call(
+        console, lambda gateway: gateway.passkeys.ListPasskeys, passkey_pb2.ListPasskeysRequest()
+    )
+    api_keys = await _active_api_keys(console, session) if session.role == "customer" and not own.passkeys else []
+    context = {"sessions": listed.sessions, "passkeys": own.passkeys, "api_keys": api_keys, "mandates": mandates}
+    return page(request, "security.html.j2", 200, changed=changed, **context)
+
+
+async def _active_api_keys(console: Console, session: Session) -> list[ApiKey]:
+    """Return the API keys that would be invalidated if the user added a first passkey."""
+    listed = await session.call(
+        console, lambda gateway: gateway.api_keys.ListApiKeys, api_key_pb2.ListApiKeysRequest()
+    )
+    return [key for key in map(ApiKey.from_proto, listed.api_keys) if key.status == "active"]
+
+
+async def _active_mandates(console: Console, session: Session) -> list[checkout_pb2.Mandate]:
+    """Return all active mandates that the user has granted.
+
+    This reads every page, so that an attacker cannot hide a mandate behind a page of revoked ones.
+    """
+    query, active = checkout_pb2.ListMandatesRequest(page_size=500, granted_only=True), []
+    while True:
+        listed = await session.call(console, lambda gateway: gateway.checkout.ListMandates, query)
+        active += [mandate for mandate in listed.mandates if mandate.status == checkout_pb2.MANDATE_STATUS_ACTIVE]
+        if not listed.next_page_token:
+            return active
+        query.page_token = listed.next_page_token
+
+
+@router.post("/mandates/{mandate_id}/revoke")
+async def revoke_mandate(console: CurrentConsole, session: CurrentSession, mandate_id: str) -> Response:
+    """Revoke one of the mandates that are listed after a password change, and return to that list."""
+    order = checkout_pb2.RevokeMandateRequest(mandate_id=mandate_id)
+    await session.call(console, lambda gateway: gateway.checkout.RevokeMandate, order)
+    return load_page(f"{router.prefix}?changed=true")
+
+
+@router.post("/sessions/{session_id}/end")
+async def end_session(console: CurrentConsole, session: CurrentSession, session_id: str) -> Response:
+    """End one of the user's sessions, or all of them if ``session_id`` is ``all``."""
+    order = pb.LogoutRequest(everywhere=True) if session_id == "all" else pb.LogoutRequest(session_id=session_id)
+    await session.call(console, lambda gateway: gateway.payments.Logout, order)
+    return load_page(router.prefix)
+
+
+@router.post("/password")
+async def change_password(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    password: _Field,
+    new_password: _Field,
+    repeated: _Field,
+) -> Response:
+    """Change the password, which replaces all sessions of the user with a new one for this browser."""
+    if new_password != repeated:
+        raise FormError(_("New password: the two entries differ; type the password again in both fields"))
+    login = pb.LoginRequest(user=session.user, password=password, new_password=new_password)
+    try:
+        return await start_session(request, console, login, load_page(f"{router.prefix}?changed=true"))
+    except Unauthenticated:  # as such, it would lead to the login page
+        raise FormError(_("Password: this is not your current password; nothing was changed")) from None

@@ -1,0 +1,181 @@
+"""The forms that replace a lost phone, add a stall or a cashier, and let a member leave.
+
+Each form is one call to the gateway, and therefore one proposal. The form contains the call's idempotency key, so
+sending it again completes the steps that are left.
+"""
+
+from collections.abc import Awaitable
+from typing import Annotated, Literal
+from uuid import uuid4
+
+from fastapi import APIRouter, Form, Request, Response
+from pydantic import BaseModel, Field, SecretStr
+
+from interbank import ClientError, InvalidArgument, NotFound, PermissionDenied, Unauthenticated
+from interbank.deadlines import deadlines
+from interbank.v1 import access_pb2, account_pb2, payment_pb2
+from interbank.v1 import admin_pb2 as pb
+from nodes.http_server.problems import to_problem
+from nodes.web.base.pages import load_page, page, receipt
+from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
+from nodes.web.base.state import Console, CurrentConsole
+from nodes.web.staff.members.users import UserName, find_user, parse_field_amount
+
+_Kind = Literal["stall", "cashier"]
+
+router = APIRouter(prefix="/users")
+
+
+class _Order(BaseModel):
+    """The fields that all of the forms have. The gateway identifies the operator from the session token."""
+
+    idempotency_key: str = Field("", max_length=64)
+    reason: str = ""
+    operator_password: SecretStr = SecretStr("")
+
+
+class _NewMerchant(_Order):
+    """A new stall or cashier. The amounts are as they were typed, and an empty limit means the default."""
+
+    kind: _Kind = "stall"
+    name: UserName = ""
+    merchant_name: str = ""
+    bank: str = ""
+    float_amount: str = ""
+    per_payment: str = ""
+    per_day: str = ""
+
+
+class _Departure(_Order):
+    """``bank`` and ``amount_minor`` are parallel lists of the balances that the form has shown."""
+
+    bank: list[str] = []
+    amount_minor: list[Annotated[int, Field(ge=0, lt=2**63)]] = []
+
+
+@router.get("/_new/merchant", dependencies=[requires_role_for("AdminService/ListUsers")])
+async def show_addition(request: Request, kind: _Kind = "stall") -> Response:
+    """Show the form that adds a stall or a cashier."""
+    return page(request, "user_tasks_add.html.j2", kind=kind, key=uuid4().hex)
+
+
+@router.post("/_new/merchant", dependencies=[requires_role_for("AdminService/AddUser")])
+async def add_merchant(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    order: Annotated[_NewMerchant, Form()],
+) -> Response:
+    """Add and invite a stall or a cashier, and deposit a cashier's float."""
+
+    def parse(field: str, text: str) -> int | None:
+        return parse_field_amount(field, text, console.config.currency) if text else None
+
+    async def add() -> Response:
+        addition = pb.AddUserRequest(
+            name=order.name,
+            role=access_pb2.ROLE_CUSTOMER,
+            accounts=[pb.UserAccount(bank=order.bank)],
+            merchant=pb.Merchant(name=order.merchant_name.strip(), is_cashier=order.kind == "cashier"),
+            limits=pb.UserLimits(
+                per_payment_minor=parse("largest top-up", order.per_payment),
+                per_day_minor=parse("total per day", order.per_day),
+            ),
+            float_minor=parse("float", order.float_amount) or 0,
+            invite=True,
+            reason=order.reason,
+            idempotency_key=order.idempotency_key,
+            operator_password=order.operator_password.get_secret_value(),
+        )
+        added = await session.call(console, lambda gateway: gateway.admin.AddUser, addition, deadlines.slow_call_s)
+        return receipt(request, "user_tasks_receipt.html.j2", done="Added", user=added.user, report=added)
+
+    return await _answer(request, add(), order.name)
+
+
+@router.get("/{name}/lost-phone")
+async def show_replacement(
+    request: Request, console: CurrentConsole, session: CurrentSession, name: UserName
+) -> Response:
+    """Show the form that replaces a member's login."""
+    user = await _require_user(console, session, name)
+    return page(request, "user_tasks_replace.html.j2", user=user, key=uuid4().hex)
+
+
+@router.post("/{name}/lost-phone", dependencies=[requires_role_for("AdminService/SecureUser")])
+async def replace_login(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    name: UserName,
+    order: Annotated[_Order, Form()],
+) -> Response:
+    """Secure a member's account, and create an activation link."""
+
+    async def secure() -> Response:
+        securing = pb.SecureUserRequest(
+            name=name,
+            invite=True,
+            reason=order.reason,
+            idempotency_key=order.idempotency_key,
+            operator_password=order.operator_password.get_secret_value(),
+        )
+        timeout_s = deadlines.slow_call_s
+        report = await session.call(console, lambda gateway: gateway.admin.SecureUser, securing, timeout_s)
+        done = "Replaced the login of"
+        return receipt(request, "user_tasks_receipt.html.j2", done=done, user=report.user, report=report)
+
+    return await _answer(request, secure(), name)
+
+
+@router.get("/{name}/leave")
+async def show_departure(
+    request: Request, console: CurrentConsole, session: CurrentSession, name: UserName
+) -> Response:
+    """Show a member's balances, in the form that withdraws them."""
+    user, query = await _require_user(console, session, name), account_pb2.ListAccountsRequest(user=name)
+    listed = await session.call(console, lambda gateway: gateway.accounts.ListAccounts, query)
+    balances = [balance for balance in listed.accounts if balance.status != payment_pb2.ACCOUNT_STATUS_CLOSED]
+    context = {"user": user, "balances": balances, "unavailable": listed.unavailable_banks, "key": uuid4().hex}
+    return page(request, "user_tasks_leave.html.j2", 200, **context)
+
+
+@router.post("/{name}/leave", dependencies=[requires_role_for("AdminService/OffboardUser")])
+async def offboard(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    name: UserName,
+    order: Annotated[_Departure, Form()],
+) -> Response:
+    """Let a member leave, and then load the member's page, which says how much to pay out."""
+
+    async def leave() -> Response:
+        if len(order.bank) != len(order.amount_minor):
+            raise InvalidArgument("the form is incomplete: reload the page")
+        departure = pb.OffboardUserRequest(name=name, reason=order.reason, idempotency_key=order.idempotency_key)
+        for bank, amount_minor in zip(order.bank, order.amount_minor, strict=True):
+            departure.balances.add(bank=bank, amount_minor=amount_minor)
+        timeout_s = deadlines.slow_call_s
+        left = await session.call(console, lambda gateway: gateway.admin.OffboardUser, departure, timeout_s)
+        return load_page(f"/users/{left.user.name}")
+
+    return await _answer(request, leave(), name)
+
+
+async def _require_user(console: Console, session: Session, name: str) -> pb.User:
+    if (user := await find_user(console, session, name)) is None:
+        raise NotFound("there is no such user")
+    return user
+
+
+async def _answer(request: Request, submission: Awaitable[Response], name: str) -> Response:
+    """Return the response to a submitted form. If the gateway reports an error, the form stays and shows it."""
+    try:
+        return await submission
+    except (Unauthenticated, PermissionDenied):
+        raise
+    except ClientError as error:
+        problem, is_invalid = to_problem(error), isinstance(error, InvalidArgument)
+        context = {"problem": problem, "message": error.message, "name": "" if is_invalid else name}
+        return page(request, "user_tasks_answer.html.j2", problem.status, **context)

@@ -1,0 +1,147 @@
+"""The Proposals screen, on which an operator accepts or rejects the changes that other operators propose.
+
+If a proposal creates a transaction, the link to the proposal includes the transaction ID. The page can therefore
+still show whether the money has moved after the proposal has been forgotten, or dropped by a recovery.
+"""
+
+from collections.abc import Awaitable, Sequence
+from contextlib import suppress
+from typing import Annotated, NamedTuple
+from urllib.parse import urlencode
+
+from fastapi import APIRouter, Path, Query, Request, Response
+
+from interbank import ClientError, NotFound, PaymentView, PermissionDenied, Unauthenticated
+from interbank.deadlines import deadlines
+from interbank.v1 import operator_pb2
+from interbank.v1 import proposal_pb2 as pb
+from nodes.http_server.gateway import Proposed
+from nodes.http_server.problems import to_problem
+from nodes.web.base.pages import load_page, page, receipt
+from nodes.web.base.sessions import CurrentSession, Session
+from nodes.web.base.state import Console, CurrentConsole
+
+_Id = Annotated[str, Path(pattern="^[0-9a-f]{1,32}$")]
+_Transaction = Annotated[str, Query(pattern="^(txn_[A-Za-z0-9_-]+)?$", max_length=200)]
+
+router = APIRouter(prefix="/proposals")
+
+
+def _link(proposal_id: str, transaction_id: str, action: str = "") -> str:
+    query = f"?{urlencode({'transaction': transaction_id})}" if transaction_id else ""
+    return f"/proposals/{proposal_id}{action}{query}"
+
+
+async def respond_with_proposal(request: Request, proposed: Exception) -> Response:
+    """Replace an operator's form with a notice that its change is waiting for a second operator."""
+    assert isinstance(proposed, Proposed)
+    form = await request.form()
+    return receipt(request, "proposals_waiting.html.j2", proposal=proposed.proposal, form=form, link=_link)
+
+
+def _is_open(proposal: pb.Proposal) -> bool:
+    return proposal.state == pb.PROPOSAL_STATE_WAITING or proposal.can_finish
+
+
+class StepGroup(NamedTuple):
+    """The steps of a proposal that have the same action and the same state."""
+
+    steps: list[pb.ProposalStep]
+    total_minor: int
+
+
+def group_steps(steps: Sequence[pb.ProposalStep]) -> list[StepGroup]:
+    """Group steps so that the exceptions come first: the declined steps, and then the smallest groups."""
+    groups: dict[tuple[str, int], list[pb.ProposalStep]] = {}
+    for step in steps:
+        groups.setdefault((step.action, step.state), []).append(step)
+    ordered = sorted(groups.values(), key=lambda group: (group[0].state != pb.STEP_STATE_DECLINED, len(group)))
+    return [StepGroup(group, sum(step.amount_minor for step in group)) for group in ordered]
+
+
+async def _list(console: Console, session: Session) -> tuple[pb.ListProposalsResponse, int | None]:
+    """Return the proposals, and a value for ``waiting_proposals`` that is newer than the console's."""
+    listed = await session.call(
+        console, lambda gateway: gateway.proposals.ListProposals, pb.ListProposalsRequest()
+    )
+    waiting = sum(map(_is_open, listed.proposals))
+    return listed, waiting if listed.second_approver else None
+
+
+@router.get("")
+async def list_proposals(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
+    """Show the waiting proposals, and the proposals that have ended within the last day."""
+    listed, waiting = await _list(console, session)
+    proposals = sorted(listed.proposals, key=lambda proposal: not _is_open(proposal))
+    return page(request, "proposals.html.j2", listed=proposals, waiting_proposals=waiting, link=_link)
+
+
+@router.get("/{proposal_id}")
+async def show_proposal(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    proposal_id: _Id,
+    transaction: _Transaction = "",
+) -> Response:
+    """Show the details and the result of a proposal, or whatever is still known if the proposal was dropped."""
+    proposal, wanted = None, pb.GetProposalRequest(id=proposal_id)
+    with suppress(NotFound):
+        found = await session.call(
+            console, lambda gateway: gateway.proposals.GetProposal, wanted, deadlines.slow_call_s
+        )
+        proposal = found.proposal
+    _, waiting = await _list(console, session)
+    transaction, payment = proposal.transaction_id if proposal else transaction, None
+    if transaction and (proposal is None or proposal.state == pb.PROPOSAL_STATE_UNCONFIRMED):
+        with suppress(NotFound):
+            query = operator_pb2.TracePaymentRequest(payment_id=transaction)
+            traced = await session.call(
+                console, lambda gateway: gateway.operator.TracePayment, query, deadlines.attempt_s
+            )
+            payment = PaymentView.from_proto(traced.traces[0].payment)
+    context = {"proposal": proposal, "transaction": transaction, "payment": payment, "waiting_proposals": waiting}
+    groups = group_steps(proposal.steps if proposal else ())
+    status = 200 if proposal else 404
+    return page(request, "proposals_details.html.j2", status, **context, groups=groups, link=_link)
+
+
+@router.post("/{proposal_id}/accept")
+async def accept(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    proposal_id: _Id,
+    transaction: _Transaction = "",
+) -> Response:
+    """Accept a waiting proposal, or finish an interrupted one. It is safe to repeat."""
+    order, timeout_s = pb.AcceptProposalRequest(id=proposal_id), deadlines.attempt_s
+    call = session.call(console, lambda gateway: gateway.proposals.AcceptProposal, order, timeout_s)
+    return await _show_result(request, call, _link(proposal_id, transaction))
+
+
+@router.post("/{proposal_id}/reject")
+async def reject(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    proposal_id: _Id,
+    transaction: _Transaction = "",
+) -> Response:
+    """Reject or withdraw a waiting proposal, or abandon an interrupted one. It is safe to repeat."""
+    order = pb.RejectProposalRequest(id=proposal_id)
+    call = session.call(console, lambda gateway: gateway.proposals.RejectProposal, order)
+    return await _show_result(request, call, _link(proposal_id, transaction))
+
+
+async def _show_result(request: Request, call: Awaitable[object], link: str) -> Response:
+    """Load the proposal's page, which explains every result, unless the gateway has not answered."""
+    try:
+        with suppress(NotFound):
+            await call
+    except (Unauthenticated, PermissionDenied):
+        raise
+    except ClientError as error:
+        problem = to_problem(error)
+        return page(request, "proposals_answer.html.j2", problem.status, problem=problem, link=link)
+    return load_page(link)

@@ -1,0 +1,92 @@
+"""The client with which a bank manages its customers. It needs only the bank's certificate and the gateway."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, TypeVar
+
+from tenacity import Retrying
+
+from interbank import retry
+from interbank.connection import Connection
+from interbank.names import PeerKind, is_bank_name
+from interbank.tls import Tls, TlsFiles
+from interbank.v1 import customer_pb2 as pb
+from interbank.v1 import customer_pb2_grpc
+from nodes.common.errors import CommandError
+from nodes.core.users.enrolment import BATCH_MAX
+from nodes.security.certificate_store import RENEWED_NAME, CertificateStore
+from orchestrator.config.paths import ClusterFolder
+
+_Response = TypeVar("_Response")
+
+_RETRY_FOR_S = 15.0
+"""Longer than a takeover of the gateway, and than the wait for its rate limit."""
+
+
+class CustomerClient(Connection):
+    """A bank's blocking connection to the gateway. Every method retries, and can raise `interbank.ClientError`."""
+
+    def _open(self) -> None:
+        super()._open()
+        self._stub = customer_pb2_grpc.CustomerServiceStub(self._channel)
+
+    def _retry(self, get_method: Callable[[], Callable[..., _Response]], request: Any) -> _Response:
+        return Retrying(**retry.policy(_RETRY_FOR_S))(lambda: self._call(get_method, request))
+
+    def enrol(self, customers: Sequence[Mapping[str, str]], reason: str) -> Iterator[pb.Customer]:
+        """Enrol customers in batches of 100, and yield them. Each mapping contains ``name`` and ``subject``."""
+        for start in range(0, len(customers), BATCH_MAX):
+            request = pb.EnrolCustomersRequest(reason=reason)
+            for fields in customers[start : start + BATCH_MAX]:
+                request.customers.add(**fields)
+            yield from self._retry(lambda: self._stub.EnrolCustomers, request).customers
+
+    def relink(self, customers: Sequence[Mapping[str, str]], reason: str) -> Iterator[pb.Customer]:
+        """Link existing customers to new OIDC subjects in batches of 100, and yield the customers.
+
+        Each mapping contains ``name``, ``old_subject`` and the new ``subject``.
+        """
+        for start in range(0, len(customers), BATCH_MAX):
+            request = pb.RelinkCustomersRequest(reason=reason)
+            for fields in customers[start : start + BATCH_MAX]:
+                request.customers.add(**fields)
+            yield from self._retry(lambda: self._stub.RelinkCustomers, request).customers
+
+    def remove(self, name: str, reason: str) -> pb.Customer:
+        """Remove a customer."""
+        request = pb.RemoveCustomerRequest(name=name, reason=reason)
+        return self._retry(lambda: self._stub.RemoveCustomer, request).customer
+
+    def customers(self) -> Iterator[pb.Customer]:
+        """Yield all customers, ordered by name."""
+        request = pb.ListCustomersRequest()
+        while True:
+            page = self._retry(lambda: self._stub.ListCustomers, request)
+            yield from page.customers
+            if not page.next_page_token:
+                return
+            request.page_token = page.next_page_token
+
+
+def load_bank_tls(folder: ClusterFolder, bank: str | None) -> Tls:
+    """Load the certificate of ``bank`` from ``folder``.
+
+    ``bank`` may be None if the directory contains the certificate of only one bank. Raises `CommandError` if the
+    certificate cannot be found, or `ConfigError` if it is unusable.
+    """
+    certificates = folder.certificate("BANK").parent
+    banks = sorted(path.stem for path in certificates.glob("*.crt") if is_bank_name(path.stem))
+    if not banks:
+        raise CommandError(
+            f"{certificates} contains no bank certificate: run this command in the bank's directory, or pass"
+            " --folder"
+        )
+    if bank not in banks and (bank or len(banks) > 1):
+        raise CommandError(
+            f"pass --bank with one of the banks that have a certificate in {certificates}: {', '.join(banks)}"
+        )
+    bank = bank or banks[0]
+    # A certificate that was renewed over the network is in the store of the bank's process, or of its replica.
+    stores = [folder.certificate_store(bank), *sorted(folder.state.glob(f"{bank}-[0-9].certs"))]
+    store = next((each for each in stores if (each / RENEWED_NAME).exists()), None)
+    files = TlsFiles(folder.ca_certificate, folder.certificate(bank), folder.key(bank), folder.revoked)
+    return CertificateStore(files, store, PeerKind.BANK, bank).load()

@@ -1,0 +1,277 @@
+"""`cluster settlement`: show what the banks owe each other, and close and settle settlement windows."""
+
+import json
+import sys
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING, get_args
+
+import click
+
+from interbank.csv_writer import CsvWriter, Dialect
+from nodes.common.errors import CommandError
+from orchestrator.cli.options import Group, by_option, folder_option, output_option
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.output.console import print_result
+from orchestrator.output.errors import AUDIT_FAILED, INCOMPLETE
+
+if TYPE_CHECKING:
+    from interbank.v1.settlement_pb2 import Window, WindowBalance
+    from orchestrator.admin.client import AdminClient
+
+_NUMBER = click.IntRange(1, sys.maxsize)
+
+
+class _SettlementGroup(Group):
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        is_default = not args or (args[0].startswith("-") and args[0] not in ctx.help_option_names)
+        return super().parse_args(ctx, ["positions", *args] if is_default and not ctx.resilient_parsing else args)
+
+
+@click.group(cls=_SettlementGroup)
+def settlement() -> None:
+    """Show and settle the amounts that the banks owe each other.
+
+    A payment between two banks leaves the payer's bank in debt to the payee's bank. These debts accumulate in the
+    open settlement window. You close the window, the banks pay each other outside the cluster, and you then mark
+    the window as settled.
+
+    Without a subcommand, this command runs `cluster settlement positions`.
+    """
+
+
+@settlement.command()
+@output_option
+@folder_option
+def positions(*, output: str, folder: ClusterFolder) -> None:
+    """Show the net amount that each bank owes or is owed, and that has not been settled yet.
+
+    A positive position is the amount that the other banks owe this bank, and a negative position is the amount
+    that this bank owes them. The positions are read from the banks' clearing accounts in one consistent snapshot,
+    so they should sum to zero. If there are more than ten banks, use `-o wide` to see the amount between each pair
+    of banks.
+
+    If a bank is unavailable, the command shows the other banks' positions, which then need not sum to zero.
+
+    The exit code is 8 if two banks disagree on their debts, 9 if a bank could not be read, and otherwise 0.
+
+    \b
+    Examples:
+      cluster settlement
+      cluster settlement positions -o json
+    """
+    from nodes.core.settlement import check_positions
+    from orchestrator.admin.money.settlement import current_settlement, describe_positions
+    from orchestrator.config.cluster_yaml import load_config
+
+    result = current_settlement(load_config(folder.config))
+    click.echo(
+        json.dumps(result.to_json())
+        if output == "json"
+        else "\n".join(describe_positions(result, wide=output == "wide"))
+    )
+    if result.absent:
+        click.echo(f"Not read or checked: {', '.join(result.absent)}. See `cluster status`.", err=True)
+    if imbalances := check_positions(result.positions, result.absent):
+        click.echo("\n".join(imbalances), err=True)
+        sys.exit(AUDIT_FAILED)
+    if result.absent:
+        sys.exit(INCOMPLETE)
+
+
+@settlement.command()
+@click.option(
+    "-n",
+    "count",
+    metavar="COUNT",
+    default=20,
+    show_default=True,
+    type=_NUMBER,
+    help="The maximum number of settlement windows to list.",
+)
+@output_option
+@folder_option
+def ls(*, count: int, output: str, folder: ClusterFolder) -> None:
+    """List the settlement windows, newest first.
+
+    \b
+    Examples:
+      cluster settlement ls -n 100
+    """
+    from nodes.presentation.settlement import summary_to_json
+    from orchestrator.admin.money.settlement import describe_windows
+
+    with _connect(folder) as gateway:
+        windows = list(islice(gateway.list_windows(), count))
+    document = {"windows": [summary_to_json(each) for each in windows]}
+    click.echo(json.dumps(document) if output == "json" else "\n".join(describe_windows(windows)))
+
+
+@settlement.command()
+@click.argument("number", metavar="[WINDOW]", type=_NUMBER, required=False)
+@output_option
+@folder_option
+def show(*, number: int | None, output: str, folder: ClusterFolder) -> None:
+    """Show the report of a settlement window.
+
+    The report contains each bank's transfers, deposits, withdrawals and closing balance, and the amounts that the
+    banks must pay each other. WINDOW is the number of the window, as shown by `cluster settlement ls`.
+    The default is the open window.
+
+    \b
+    Examples:
+      cluster settlement show 7 -o json
+    """
+    with _connect(folder) as gateway:
+        report = gateway.get_window_with_balances(number or 0)
+    _print(report.window, output, report.balances)
+
+
+@settlement.command()
+@click.argument("number", metavar="WINDOW", type=_NUMBER)
+@click.argument("path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))
+@click.option(
+    "--dialect",
+    type=click.Choice(get_args(Dialect)),
+    default="standard",
+    show_default=True,
+    help="The format of the file. `de` has semicolons and decimal commas, for a German spreadsheet program.",
+)
+@output_option
+@folder_option
+def export(*, number: int, path: Path, dialect: Dialect, output: str, folder: ClusterFolder) -> None:
+    """Write a CSV file with a row for each account in a settlement window.
+
+    A row contains the account's opening balance, the money that came in and went out, and its closing balance.
+    WINDOW is the number of the window, as shown by `cluster settlement ls`. The name of FILE must end in `.csv`.
+    The file is created or replaced only when it is complete, and only its owner can read it.
+
+    \b
+    Examples:
+      cluster settlement export 7 january.csv --dialect de
+    """
+    from nodes.common.files import atomic_write
+    from nodes.presentation.settlement import ACCOUNT_COLUMNS, accounts_to_rows
+
+    if path.suffix.lower() != ".csv":  # The rename would also replace cluster.yaml or /dev/stdout.
+        raise click.BadParameter(f"must end in .csv, such as window-{number}.csv", param_hint="FILE")
+
+    def encode(gateway: "AdminClient") -> Iterator[bytes]:
+        writer = CsvWriter(ACCOUNT_COLUMNS, dialect, with_bom=True)
+        for page in gateway.list_window_accounts(number):
+            yield "".join(writer.encode(accounts_to_rows(number, page))).encode()
+        yield writer.finish().encode()
+
+    with _connect(folder) as gateway:
+        if not gateway.get_window(number).HasField("closed_at"):
+            click.echo(f"Window {number} is still open, so its figures can change.", err=True)
+        atomic_write(path, encode(gateway))
+    print_result(output, f"Wrote the accounts of window {number} to {path}.", window=number, path=str(path))
+
+
+@settlement.command()
+@click.argument("number", metavar="[WINDOW]", type=_NUMBER, required=False)
+@by_option
+@output_option
+@folder_option
+def close(*, number: int | None, actor: str, output: str, folder: ClusterFolder) -> None:
+    """Close the open settlement window, and show its report.
+
+    Payments are not interrupted. New payments go into the next window.
+
+    WINDOW is the number of the open window. It is optional, but it makes the command safe to repeat: if that
+    window is already closed, the command only shows its report, and does not close the next window.
+
+    \b
+    Examples:
+      cluster settlement close
+      cluster settlement close 7 -o json
+    """
+    from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_fixed
+
+    from interbank import ClientError, Unavailable, retry
+    from interbank.deadlines import deadlines
+
+    with _connect(folder) as gateway:
+        number = number or gateway.get_window().number
+        # A gateway that has started without one of its banks closes no window until its grace period has ended.
+        retrying = Retrying(
+            retry=retry_if_exception_type(Unavailable),
+            stop=stop_after_delay(deadlines.startup_grace_s),
+            wait=wait_fixed(0.5),
+            reraise=True,
+        )
+        try:
+            response = retrying(gateway.close_window, number, actor)
+        except (ClientError, KeyboardInterrupt) as error:
+            if not isinstance(error, ClientError) or retry.is_transient(error):
+                repeat = f"`cluster settlement close {number}`, which cannot close the next window"
+                click.echo(f"The gateway has not confirmed the closing. Repeat the command as {repeat}.", err=True)
+            raise
+        try:
+            balances = list(gateway.get_window_with_balances(number).balances)
+        except ClientError as error:  # Failing would invite a repeat, which would close the next window.
+            balances = []
+            click.echo(f"The balances are missing ({error}). Run `cluster settlement show {number}`.", err=True)
+    if response.replayed:
+        click.echo(f"Window {response.window.number} was already closed; nothing has changed.", err=True)
+    _print(response.window, output, balances, replayed=response.replayed)
+
+
+@settlement.command()
+@click.argument("number", metavar="WINDOW", type=_NUMBER)
+@click.option(
+    "--reference",
+    required=True,
+    help="A reference that identifies the transfers with which the banks paid each other outside the cluster. It"
+    " is recorded permanently.",
+)
+@by_option
+@output_option
+@folder_option
+def settle(*, number: int, reference: str, actor: str, output: str, folder: ClusterFolder) -> None:
+    """Record that the banks have paid the debts of a closed settlement window outside the cluster.
+
+    WINDOW is the number of the window, as shown by `cluster settlement ls`. Settling a window removes its debts
+    from the banks' positions. Each pair of banks settles its debts in the order of the windows. If a bank is
+    unavailable, the command settles the other banks' debts, and lists the debts that must wait.
+
+    It is safe to repeat the command. If it was interrupted, it continues where it stopped.
+
+    The exit code is 0 if the window is settled, and 1 otherwise.
+
+    \b
+    Examples:
+      cluster settlement settle 7 --reference "RTGS 2026-12-18/4711"
+    """
+    from nodes.presentation.settlement import describe_debt
+
+    with _connect(folder) as gateway:
+        response = gateway.settle_window(number, reference, actor)
+    if response.remaining:
+        remaining = "".join(f"\n  {describe_debt(each)}: {each.error}" for each in response.remaining)
+        _print(response.window, output, replayed=False)
+        raise CommandError(
+            f"window {number} is not settled yet; run the same command again to record the rest:{remaining}"
+        )
+    if response.replayed:
+        click.echo(f"Window {number} was already settled; nothing has changed.", err=True)
+    _print(response.window, output, replayed=response.replayed)
+
+
+def _connect(folder: ClusterFolder) -> "AdminClient":
+    from orchestrator.admin.client import connect_gateway
+    from orchestrator.config.cluster_yaml import load_config
+
+    return connect_gateway(load_config(folder.config))
+
+
+def _print(window: "Window", output: str, balances: "Sequence[WindowBalance]" = (), **fields: object) -> None:
+    from nodes.presentation.settlement import report_to_json
+    from orchestrator.admin.money.settlement import describe_balances, describe_report
+
+    if output == "json":
+        click.echo(json.dumps(report_to_json(window, balances) | fields))
+    else:
+        click.echo("\n".join(describe_report(window) + describe_balances(balances)))

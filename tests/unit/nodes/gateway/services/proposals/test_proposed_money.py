@@ -1,0 +1,395 @@
+"""The approver reads what the proposer read, and nothing that one operator does later moves more than that."""
+
+import asyncio
+from uuid import uuid4
+
+import pytest
+from msgspec import msgpack
+
+from interbank.names import payment_id_from_key
+from interbank.v1 import bank_statement_pb2, funding_pb2
+from interbank.v1 import proposal_pb2 as pb
+from interbank.v1.payment_pb2 import OUTCOME_COMMITTED
+from nodes.bank_statements.transfers import request_import
+from nodes.common.clock import clock
+from nodes.core.closed_loop.batches import payout_key, payout_row
+from nodes.core.models import Kind, Reason, VoteKind
+from nodes.core.validation import format_payment_id
+from nodes.gateway.services.bank_statements.service import BankStatementService
+from nodes.gateway.services.funding.attempts import Series
+from nodes.gateway.services.proposals import store as proposal_store
+from nodes.presentation import cautions
+from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
+from tests.support.gateway.bank_statements import IBAN, give_iban, transfer
+from tests.support.gateway.calling import refusal
+from tests.support.gateway.desk import AS_DAVE, DEPOSIT
+from tests.support.gateway.desk import desk as desk
+from tests.support.gateway.engine import OPERATOR, settle
+from tests.support.gateway.funding import OPENING_MINOR, LedgerConnection
+
+LEFT, DONE, DECLINED = pb.STEP_STATE_LEFT, pb.STEP_STATE_DONE, pb.STEP_STATE_DECLINED
+ALICE, BOB, AWAY = "alice@HDFC", "bob@HDFC", "bob@ICICI"
+
+
+class Office:
+    """Dave proposes, and olga accepts. Alice has a stall at HDFC, and bob has accounts at HDFC and ICICI."""
+
+    def __init__(self, desk, banks):
+        self.desk, self.banks, self.hdfc, self.icici = desk, banks, *banks
+
+    async def change(self, account, kind, amount_minor=0):
+        fields = {"payment_id": str(uuid4()), "account": account, "kind": kind, "amount_minor": amount_minor}
+        changed = await self.desk.call(OPERATOR, "ChangeAccount", **DEPOSIT | fields, actor="root")
+        assert changed.payment.outcome == OUTCOME_COMMITTED
+
+    async def close_window(self, number):
+        await self.desk.call(OPERATOR, "CloseWindow", number=number, actor="root")
+
+    async def accept(self, proposal):
+        await self.desk.call(self.desk.olga, "AcceptProposal", id=proposal.id)
+        await asyncio.gather(*self.desk.proposals._runs)
+        return await self.get(proposal)
+
+    async def get(self, proposal):
+        return (await self.desk.call(self.desk.olga, "GetProposal", id=proposal.id)).proposal
+
+    async def interrupt(self, proposal):
+        """Accept a proposal while ICICI is down."""
+        self.desk.gateway.engine.coordinator.connected["ICICI"] = False
+        interrupted = await self.accept(proposal)
+        self.desk.gateway.engine.coordinator.connected["ICICI"] = True
+        assert interrupted.can_finish
+        return interrupted
+
+    async def restart(self):
+        await self.desk.restart()
+        for bank in self.banks:
+            await bank.connect(self.desk.gateway)
+
+
+@pytest.fixture
+async def office(desk, tmp_path):
+    await desk.gateway.change("alice", accounts=[{"bank": "HDFC"}], merchant={"name": "Stall"})
+    await desk.gateway.change("bob", accounts=[{"bank": "ICICI"}])
+    banks = [LedgerConnection(name, tmp_path) for name in ("HDFC", "ICICI")]
+    for bank in banks:
+        await bank.connect(desk.gateway)
+    yield Office(desk, banks)
+    for bank in banks:
+        await bank.state.store.close()
+
+
+def listing(*rows, kind=Kind.DEPOSIT, key="may", has_ids=False):
+    """Return the request for rows that are pairs of an account and an amount."""
+    request = funding_pb2.RunBatchRequest(batch={"kind": kind, "key": key}, actor="root")
+    for line, (account, amount_minor) in enumerate(rows, 1):
+        row_id = f"row-{line}" * has_ids
+        request.batch.rows.add(line=line, account=account, amount_minor=amount_minor, reason="why", row_id=row_id)
+    return request
+
+
+def payout(account=ALICE, amount_minor=500, window=1, **changes):
+    row = payout_row(window, account, amount_minor, 1)._replace(**changes)._asdict()
+    batch = {"kind": Kind.WITHDRAWAL, "key": payout_key(window), "rows": [row]}
+    return funding_pb2.RunBatchRequest(batch=batch, actor="root")
+
+
+def warnings_of(proposal):
+    return [detail.text for detail in proposal.details if detail.is_warning]
+
+
+def states_of(proposal):
+    return [step.state for step in proposal.steps]
+
+
+# -- derived IDs ----------------------------------------------------------------
+
+
+@pytest.mark.parametrize("row_id", [f"payout/1/{ALICE}", f"PAYOUT / 1 /{ALICE}", f"\uff50ayout/9/{BOB}"])
+@pytest.mark.parametrize("kind", [Kind.DEPOSIT, Kind.WITHDRAWAL])
+async def test_a_list_cannot_use_the_row_id_of_a_payout(desk, office, row_id, kind):
+    request = listing((ALICE, 5), kind=kind)
+    request.batch.rows[0].row_id, request.batch.rows[0].reason = row_id, "Payout for window 1"
+    assert (await desk.call(desk.dave, "PreviewBatch", batch=request.batch)).results[0].error
+    for caller in desk.dave, OPERATOR:
+        assert await refusal(desk.call(caller, "RunBatch", request)) == "INVALID_ARGUMENT batch.rows[0]"
+
+
+@pytest.mark.parametrize("row_id", ["transfer 1", "float desk", f"close {BOB}", f"offboard 1 {BOB}"])
+async def test_a_list_cannot_reach_the_row_ids_of_transfers_and_tasks(desk, office, row_id):
+    request = listing((BOB, 5))
+    request.batch.rows[0].row_id = row_id
+    await desk.call(OPERATOR, "RunBatch", request)
+    [deposit] = await desk.transactions()
+    assert not deposit.payment_id.startswith(Series.of_row_id(row_id).prefix)
+
+
+@pytest.mark.parametrize(
+    ("method", "fields"),
+    [
+        ("ChangeAccount", DEPOSIT),
+        ("ChangeAccount", DEPOSIT | {"kind": Kind.FREEZE, "amount_minor": 0}),
+        ("ReversePayment", {"original_id": str(uuid4()), "memo": "why"}),
+    ],
+)
+async def test_a_single_change_cannot_use_a_derived_id(desk, method, fields):
+    fields = fields | {"payment_id": format_payment_id(Series.of_row_id("payout/1/bob@hdfc").first_id)}
+    assert await refusal(desk.call(desk.dave, method, **fields)) == "INVALID_ARGUMENT payment_id"
+
+
+async def test_a_list_with_the_name_of_a_payout_neither_completes_nor_blocks_it(desk, office):
+    await office.change(ALICE, Kind.DEPOSIT, 500)
+    await office.close_window(1)
+    named = listing((ALICE, 1), kind=Kind.WITHDRAWAL, key=payment_id_from_key(payout_key(1)))
+    proposal = await desk.propose("RunBatch", named)
+    assert not (await office.accept(proposal)).payout_window
+    for amount_minor in 1, 499:
+        preview = await desk.call(desk.dave, "PreviewBatch", batch=payout(amount_minor=amount_minor).batch)
+        assert (preview.results[0].outcome, preview.results[0].error) == (0, "")
+
+
+# -- payouts --------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("request_", "error"),
+    [
+        (payout(amount_minor=501), FailedPrecondition),
+        (payout(BOB), FailedPrecondition),
+        (payout(window=2), FailedPrecondition),
+        (payout(reason="Paid in cash"), InvalidArgument),
+        (payout(row_id=f"payout/1/{BOB}"), InvalidArgument),
+        (payout(row_id=""), InvalidArgument),
+        (listing((ALICE, 5), key=payout_key(1)), InvalidArgument),
+    ],
+)
+@pytest.mark.parametrize("is_cashier", [False, True])
+async def test_the_gateway_refuses_a_payout_that_is_not_owed(desk, office, request_, error, is_cashier):
+    if is_cashier:
+        await desk.gateway.change("bob", merchant={"name": "Desk", "is_cashier": True})
+    for account in ALICE, BOB:
+        await office.change(account, Kind.DEPOSIT, 500)
+    await office.close_window(1)
+    await office.change(ALICE, Kind.DEPOSIT, 500)
+    for caller in desk.dave, OPERATOR:
+        with pytest.raises(error):
+            await desk.call(caller, "RunBatch", request_)
+    assert (await desk.states(), office.hdfc.gains()) == ([], [1000, 500])
+
+
+async def test_the_payouts_of_two_windows_do_not_pay_the_same_takings_even_at_once(desk, office):
+    await office.change(ALICE, Kind.DEPOSIT, 500)
+    for number in 1, 2:
+        await office.close_window(number)
+    proposals = [await desk.propose("RunBatch", payout(window=number)) for number in (1, 2)]
+    assert [(proposal.payout_window, warnings_of(proposal)) for proposal in proposals] == [(1, []), (2, [])]
+    office.hdfc.is_silent = True
+    accepted = asyncio.gather(*map(office.accept, proposals))
+    for _ in range(100):
+        await settle(desk.gateway.engine)
+    office.hdfc.respond()
+    assert {proposal.state for proposal in await accepted} == {pb.PROPOSAL_STATE_DONE, pb.PROPOSAL_STATE_REFUSED}
+    assert office.hdfc.gains() == [0, 0]
+
+
+async def test_a_payout_of_3_1_0_is_finished_although_its_declined_stall_was_paid_by_hand(
+    desk, office, monkeypatch
+):
+    await desk.gateway.change("bob", merchant={"name": "Shop"})
+    for account in ALICE, AWAY:
+        await office.change(account, Kind.DEPOSIT, 500)
+    await office.close_window(1)
+    store_as_release_3_1_0(desk, monkeypatch)
+    request = payout()
+    request.batch.rows.add(
+        line=2, account=AWAY, amount_minor=500, reason="Payout for window 1", row_id=f"payout/1/{AWAY}"
+    )
+    proposal = await desk.propose("RunBatch", request)
+    await office.change(ALICE, Kind.FREEZE)
+    await office.interrupt(proposal)
+    await office.change(ALICE, Kind.UNFREEZE)
+    await office.change(ALICE, Kind.WITHDRAWAL, 500)
+    await office.restart()
+    assert states_of(await office.accept(proposal)) == [DECLINED, DONE]
+    assert [bank.gains() for bank in office.banks] == [[0, 0], [0, 0]]
+
+
+async def test_the_approver_is_warned_of_a_stall_that_is_paid_less_than_it_is_owed(desk, office):
+    await office.change(ALICE, Kind.DEPOSIT, 500)
+    await office.close_window(1)
+    [warning] = warnings_of(await desk.propose("RunBatch", payout(amount_minor=1)))
+    assert "5.00" in warning
+
+
+# -- what the approver reads ----------------------------------------------------
+
+
+@pytest.mark.parametrize("has_ids", [False, True])
+async def test_the_approver_reads_the_largest_sum_that_is_left_for_one_account(desk, office, has_ids):
+    await desk.call(OPERATOR, "RunBatch", listing((AWAY, 900), has_ids=has_ids))
+    proposal = await desk.propose(
+        "RunBatch", listing((AWAY, 900), (ALICE, 30), *[(BOB, 20)] * 21, has_ids=has_ids)
+    )
+    assert f"₹4.20 for {BOB}, in 21 rows" in [detail.text for detail in proposal.details]
+
+
+async def test_the_approver_reads_every_warning_of_the_preview(desk, office):
+    await desk.gateway.change("bob", merchant={"name": "Desk", "is_cashier": True})
+    earlier = listing((ALICE, 3), (BOB, OPENING_MINOR + 1), (AWAY, 7), kind=Kind.WITHDRAWAL)
+    await desk.call(OPERATOR, "RunBatch", earlier)
+    await office.change(BOB, Kind.DEPOSIT, 100)
+    file = listing((ALICE, 0), (BOB, OPENING_MINOR + 1), (BOB, 1), kind=Kind.WITHDRAWAL)
+    preview = await desk.call(desk.dave, "PreviewBatch", batch=file.batch)
+    file.batch.rows[0].CopyFrom(preview.results[0].row)
+    file.whole_balance_accounts.append(ALICE)
+    assert len(preview.warnings) == 5  # a remainder, a float, an earlier decline, a repeat and a removed row
+    assert warnings_of(await desk.propose("RunBatch", file)) == preview.warnings
+
+
+async def test_the_approver_reads_the_errors_that_would_have_stopped_the_console(desk, office):
+    await desk.call(OPERATOR, "RunBatch", listing((BOB, 5), has_ids=True))
+    again = listing((BOB, 5), *((f"nobody{number}@HDFC", 1) for number in range(100)), key="june")
+    preview = await desk.call(desk.dave, "PreviewBatch", batch=again.batch)
+    warnings = warnings_of(await desk.propose("RunBatch", again))
+    assert (warnings[0], len(warnings)) == (preview.results[0].error, 21)
+
+
+async def import_of(desk, *entries):
+    await desk.gateway.engine.query(give_iban)
+    statement = bank_statement_pb2.BankStatement(iban=IBAN, entries=entries)
+    request = request_import(
+        statement, (await desk.call(desk.dave, "PreviewStatement", statement=statement)).transfers
+    )
+    request.actor = "root"
+    return request
+
+
+async def test_the_approver_reads_the_largest_sum_of_a_statement_and_the_warning_about_a_transfer(desk, office):
+    reversal = transfer("nobody", 7, is_credit=False, is_reversal=True)
+    request = await import_of(desk, transfer("alice", 30), transfer("bob", 20), transfer("bob", 20), reversal)
+    proposal = await office.accept(await desk.propose("ImportStatement", request))
+    assert f"₹0.40 for {BOB}, in 2 rows" in [detail.text for detail in proposal.details]
+    [listed] = (await desk.call(desk.dave, "ListUnmatchedTransfers")).transfers
+    [warning] = warnings_of(await desk.propose("ResolveTransfer", id=listed.id, reason="why"))
+    assert warning == cautions.warn_of_transfer(listed.state, is_credit=False)
+
+
+# -- finishing ------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("has_ids", [False, True])
+async def test_a_list_with_a_declined_row_has_ended_and_only_a_new_proposal_tries_it_again(desk, office, has_ids):
+    request = listing((ALICE, 5), (BOB, 20), has_ids=has_ids)
+    proposal = await desk.propose("RunBatch", request)
+    await office.change(BOB, Kind.FREEZE)
+    ended = await office.accept(proposal)
+    assert (ended.state, ended.can_finish, states_of(ended)) == (pb.PROPOSAL_STATE_DONE, False, [DONE, DECLINED])
+    await office.change(BOB, Kind.UNFREEZE)
+    await office.accept(proposal)
+    again = await office.get(await desk.propose("RunBatch", request))
+    assert (office.hdfc.gains(), states_of(again), len(warnings_of(again))) == ([5, 0], [DONE, LEFT], 1)
+    await office.accept(again)
+    assert office.hdfc.gains() == [5, 20]
+
+
+def store_as_release_3_1_0(desk, monkeypatch):
+    class Codec:
+        decode = msgpack.decode
+
+        @staticmethod
+        def encode(value):
+            if isinstance(value, proposal_store._Stored):
+                value = msgpack.decode(msgpack.encode(value))
+                del value["proposed_after"]
+            return msgpack.encode(value)
+
+    monkeypatch.setattr(proposal_store, "msgpack", Codec)
+    desk.clock.now_s = clock.now_s()
+
+
+@pytest.mark.parametrize("is_from_3_1_0", [False, True])
+@pytest.mark.parametrize("has_ids", [False, True])
+async def test_finish_completes_an_interruption_and_repeats_no_decline(
+    desk, office, monkeypatch, has_ids, is_from_3_1_0
+):
+    await office.change(AWAY, Kind.DEPOSIT, 7)  # last month's allowance
+    if is_from_3_1_0:
+        store_as_release_3_1_0(desk, monkeypatch)
+    proposal = await desk.propose("RunBatch", listing((ALICE, 5), (BOB, 20), (AWAY, 7), has_ids=has_ids))
+    await office.change(BOB, Kind.FREEZE)
+    assert states_of(await office.interrupt(proposal)) == [DONE, DECLINED, LEFT]
+    await office.change(BOB, Kind.UNFREEZE)
+    await office.restart()
+    finished = await office.accept(proposal)
+    assert (finished.state, states_of(finished)) == (pb.PROPOSAL_STATE_DONE, [DONE, DECLINED, DONE])
+    assert (office.hdfc.gains(), office.icici.gains()) == ([5, 0], [0, 14])
+
+
+@pytest.mark.parametrize("has_ids", [False, True])
+async def test_finish_completes_a_row_whose_bank_could_not_take_part(desk, office, has_ids):
+    proposal = await desk.propose("RunBatch", listing((BOB, 20), has_ids=has_ids))
+    office.hdfc.is_silent = True
+    interrupted = await desk.accept(proposal, VoteKind.NO, Reason.BANK_UNAVAILABLE)
+    office.hdfc.respond()
+    assert (interrupted.can_finish, states_of(await office.get(proposal))) == (True, [LEFT])
+    assert ((await office.accept(proposal)).state, office.hdfc.gains()) == (pb.PROPOSAL_STATE_DONE, [0, 20])
+
+
+@pytest.mark.parametrize("has_ids", [False, True])
+async def test_finish_leaves_out_a_row_that_has_been_deposited_by_hand(desk, office, has_ids):
+    proposal = await desk.propose("RunBatch", listing((AWAY, 7), ("alice@ICICI", 7), has_ids=has_ids))
+    await office.interrupt(proposal)
+    await office.change(AWAY, Kind.DEPOSIT, 7)
+    assert (states_of(await office.accept(proposal)), office.icici.gains()) == ([LEFT, DONE], [7, 7])
+
+
+@pytest.mark.parametrize("has_ids", [False, True])
+async def test_finish_leaves_out_a_row_that_another_list_with_row_ids_has_made_up(desk, office, has_ids):
+    proposal = await desk.propose("RunBatch", listing((ALICE, 5), (AWAY, 7), has_ids=has_ids))
+    await office.interrupt(proposal)
+    rest = listing((AWAY, 7), key="rest", has_ids=True)
+    rest.batch.rows[0].row_id = "another"
+    await desk.call(OPERATOR, "RunBatch", rest)
+    assert (states_of(await office.accept(proposal)), office.icici.gains()) == ([DONE, LEFT], [0, 7])
+
+
+async def test_finish_does_not_mistake_a_completed_row_with_an_id_for_a_deposit_by_hand(desk, office):
+    proposal = await desk.propose("RunBatch", listing((AWAY, 7), (AWAY, 7), has_ids=True))
+    await office.interrupt(proposal)
+    await desk.call(OPERATOR, "RunBatch", listing((AWAY, 7), has_ids=True))
+    assert (states_of(await office.accept(proposal)), office.icici.gains()) == ([DONE, DONE], [0, 14])
+
+
+async def test_the_approver_is_warned_before_a_float_becomes_a_members_money(desk):
+    await desk.gateway.change("bob", merchant={"name": "Desk", "is_cashier": True})
+    assert warnings_of(await desk.propose("ChangeUser", name="bob", remove_merchant=True, **AS_DAVE))
+
+
+async def test_finish_does_not_mistake_the_lists_own_rows_for_deposits_by_hand(desk, office):
+    proposal = await desk.propose("RunBatch", listing((AWAY, 7), (AWAY, 7)))
+    await office.interrupt(proposal)
+    await desk.call(OPERATOR, "RunBatch", listing((AWAY, 7)))
+    assert (states_of(await office.accept(proposal)), office.icici.gains()) == ([DONE, DONE], [0, 14])
+
+
+async def test_finish_leaves_out_a_single_deposit_that_has_been_made_by_hand(desk, office):
+    proposal = await office.interrupt(await desk.propose("ChangeAccount", **DEPOSIT | {"account": AWAY}))
+    await office.change(AWAY, Kind.DEPOSIT, DEPOSIT["amount_minor"])
+    await office.accept(proposal)
+    assert office.icici.gains() == [0, DEPOSIT["amount_minor"]]
+
+
+async def test_finishing_an_import_does_not_repeat_a_transfer_that_the_ceiling_has_declined(
+    desk, office, monkeypatch
+):
+    async def fail(*_):
+        raise Unavailable("interrupted")
+
+    proposal = await desk.propose("ImportStatement", await import_of(desk, transfer("bob", 20)))
+    office.hdfc.state.participant.ceiling_minor = 0
+    with monkeypatch.context() as patched:
+        patched.setattr(BankStatementService, "_record_outcomes", fail)
+        assert (await office.accept(proposal)).can_finish
+    office.hdfc.state.participant.ceiling_minor = None
+    finished = await office.accept(proposal)
+    assert (finished.can_finish, states_of(finished), office.hdfc.gains()) == (False, [DECLINED], [0, 0])
