@@ -1,8 +1,8 @@
 """The audit, which reconciles the gateway's decisions, every bank's ledger, and the outcomes reported to clients.
 
 `checks.audit` is the entry point. It accepts the records of all nodes as of one instant, in the form defined by
-`nodes.core.history.records`. For stopped nodes, the records come from `nodes.storage.interface.Database`. For running
-nodes, `remote` reads them from a consistent snapshot, which each node serves through `service`.
+`nodes.core.history.records`. For stopped nodes, the records come from `nodes.storage.interface.Database`. For
+running nodes, `remote` reads them from a consistent snapshot, which each node serves through `service`.
 
 The audit does not trust any record. Each finding is labelled with the check that produced it:
 

@@ -1,4 +1,4 @@
-"""Verifies each hash chain (`nodes.core.history.hash_chain`) against its records and against its peers' checkpoints."""
+"""Verifies each hash chain (`nodes.core.history.hash_chain`) against its records and its peers' checkpoints."""
 
 from bisect import bisect_right
 from collections import defaultdict

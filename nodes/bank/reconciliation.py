@@ -1,9 +1,9 @@
 """Compares an institution's ledger with the node's accounts, and corrects the ledger after either is restored.
 
 The node's accounts determine the net effect that the node's transfers must have had on each account in the ledger
-(`nodes.core.own_ledger.transfers`). The ledger's list of transfers shows the effect that they actually had. The node is
-authoritative, because the other banks have posted the same decisions, so any difference is corrected with new
-transfers.
+(`nodes.core.own_ledger.transfers`). The ledger's list of transfers shows the effect that they actually had. The
+node is authoritative, because the other banks have posted the same decisions, so any difference is corrected with
+new transfers.
 
 A correction suspends the node's transfers, waits for the calls in flight, and compares the two sides. It then
 queues the correcting transfers and resumes the node in a single commit. If a correction is interrupted, the node

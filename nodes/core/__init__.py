@@ -13,9 +13,6 @@ The glossary in docs/reference/glossary.md defines the terms. The main modules a
     coordinator       the gateway's side of the protocol: idempotency, vote counting, timeouts and decisions
     participant       a bank's side of the protocol: voting on prepares and applying decisions
     ledger            a bank's accounts, holds and double-entry journal
-    own_ledger        the participant for a bank that keeps its balances in the institution's own ledger
-    transfers         the transfers that each kind of transaction makes in an institution's own ledger
-    outbox            the queue of those transfers, and the check that the ledger has applied them
     follow_ons        refunds, and the capture, void and expiry of an authorization
     payment_requests  a merchant's request for money, and its approval, cancellation and expiry
     mandates          a payer's permission for a merchant to make charges, with its limits and revocation
@@ -25,23 +22,10 @@ The glossary in docs/reference/glossary.md defines the terms. The main modules a
     consent           the evidence that the initiator ordered a transaction
     validation        checks on client requests and on messages between nodes
     heuristic         an operator's manual decision on an attempt that is stuck in doubt
-    hash_chain        tamper evidence for each node's records
-    bank_transfers    the identity of the transfers on a real bank's statements
     settlement        settlement windows, and net positions between banks
-    funding           what a batch of deposits or withdrawals still has to order
-    registry          users and admitted banks
-    user_plan         what `cluster up` and `cluster apply` take from users.json
-    merchants         validation of a merchant's display name and web origins
-    figures           what counts as a sale, a top-up and a member
-    top_up            the reference with which a member tops up by bank transfer
-    name_search       how the staff find a person, as they find a payment by its `short_references`
     listed_accounts   the banks at which a user name is valid
-    enrolment         the customers that a bank adds itself
-    api_keys          a user's API keys, which are stored beside the user's `passkeys`
-    lease             leader election, which `partitions` extends to partial network partitions
-    read_schedule     fair scheduling of reads, so that they cannot crowd out payments
-    replay            how a lost ledger follows from the gateway's decisions
-    records           a node's records in the form that audit and recovery read
+
+The packages below contain the other pure rules: `users`, `closed_loop`, `own_ledger`, `replication` and `history`.
 
 Nothing in this package reads a clock, generates random numbers, or opens a socket or a file. The coordinator and
 the participant both process events in *batches*. The code that drives them (`nodes.gateway.batch` and

@@ -24,9 +24,9 @@ from zlib import crc32
 from msgspec import msgpack
 
 from nodes.core.kinds import GATEWAY_ONLY, TRAITS
+from nodes.core.listed_accounts import is_at_other_bank
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Consent, Record, Transaction
 from nodes.core.roles import Scope
-from nodes.core.users.enrolment import is_at_other_bank
 
 _encode = msgpack.Encoder().encode
 

@@ -188,7 +188,7 @@ class LedgerChanges(Record, frozen=True):
     """The keys of the stored holds that have ended. ``holds`` may contain a new hold for the same transaction."""
     entries: Sequence[Entry] = ()
     outbox: Mapping[str, str | None] = {}
-    """The values to write to the outbox (`nodes.core.own_ledger.outbox`), by key. A value of None deletes the key."""
+    """The values for the outbox (`nodes.core.own_ledger.outbox`), by key. A value of None deletes the key."""
     proof: bytes = b""
     """The proof of the gateway's chain head that replaces the stored proof, unless it is empty."""
 

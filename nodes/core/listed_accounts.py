@@ -24,3 +24,10 @@ def check_listed(transaction: Transaction, listed: Container[tuple[str, str]]) -
     else:
         return None
     return None if transaction.kind in NEVER_BLOCKED else reason
+
+
+def is_at_other_bank(name: str, bank: str, transaction: Transaction) -> bool:
+    """Return whether a transaction uses an account with this ``name`` at a bank other than ``bank``."""
+    return (transaction.payer == name and transaction.payer_bank != bank) or (
+        transaction.payee == name and transaction.payee_bank != bank
+    )

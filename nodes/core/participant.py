@@ -90,7 +90,8 @@ class Participant:
     described in `nodes.core`.
 
     If ``has_own_ledger`` is true, the balances are in the institution's own ledger, and this class records only
-    the net flow of each account. The subclass in `nodes.core.own_ledger.participant` consults that ledger before it votes.
+    the net flow of each account. The subclass in `nodes.core.own_ledger.participant` consults that ledger before
+    it votes.
 
     The bank declines every inflow, of any kind, that would take `Ledger.owed_minor` above ``ceiling_minor``. It
     accepts other transactions even if it is already above that ceiling.

@@ -4,7 +4,7 @@ Run ``python -m nodes.gateway --help`` to see its options.
 
 After the interceptors in `nodes.rpc` have authenticated the caller, a payment takes this path:
 
-1. `services.payments.PaymentService.Pay` validates the request, and `engine.PaymentEngine.pay` queues it.
+1. `services.payments.service.PaymentService.Pay` validates the request, and `engine.PaymentEngine.pay` queues it.
 2. The engine's next batch (`batch.process_batch`) looks up the idempotency key, and
    `nodes.core.coordinator.Coordinator.begin` produces a prepare request for each bank.
 3. `banks.connection.BankConnection.send` puts the prepare requests on the bank's stream. `nodes.bank` describes
@@ -20,13 +20,12 @@ or read it through `engine.PaymentEngine.read`.
 Each module or package imports only from those that follow it in this list:
 
 - `main` assembles the process.
-- `services` contains the gRPC services.
+- `services` contains the features, with one package for each subject.
 - `access` applies each change of the registry to the sessions, limits, bank connections and accounts.
-- `actions` starts transactions, and `queries` reads them.
 - `auth` determines who is calling, and what the caller must confirm.
 - `registry` maintains the users and the admitted banks.
 - `logs` writes the log files, and `monitoring` reports the gateway's state.
 - `engine` decides transactions.
 - `banks` exchanges messages with the banks.
-- `batch` is one step of the engine, and `codecs` converts between messages and records.
+- `batch` is one step of the engine, `fields` validates requests, and `rejections` explains refusals.
 """

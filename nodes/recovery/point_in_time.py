@@ -1,9 +1,9 @@
 """Builds the gateway's database as it was at an earlier time, for `cluster recover --to`.
 
 The result is a backup from before that time, plus the chained records up to that time from the *latest* database.
-Access then follows the rule in `nodes.core.history.step_back`, which this module applies to the users and the settings,
-and to what no user's record contains: mandates, authorizations and freezes. `TABLE_RULES` says how each table of
-the database goes back.
+Access then follows the rule in `nodes.core.history.step_back`, which this module applies to the users and the
+settings, and to what no user's record contains: mandates, authorizations and freezes. `TABLE_RULES` says how each
+table of the database goes back.
 
 The commit log is not changed, so until the gateway starts, a plain recovery brings the later history back.
 

@@ -18,7 +18,7 @@ class Session(Record, frozen=True):
     token_id: str
     user: str
     credential_digest: str
-    """The digest of the `nodes.core.users.registry.User` credentials. The session ends if the user's digest changes."""
+    """The digest of the `nodes.core.users.registry.User` credentials. The session ends if the digest changes."""
     certificate: str
     """The identity of the client certificate, such as ``client/shell``."""
     thumbprint: str

@@ -37,7 +37,11 @@ from nodes.core.models import (
     VoteKind,
 )
 from nodes.core.settlement import Clearing
-from nodes.core.validation import EPOCH_MAX, ProtocolError, validate_keys
+from nodes.core.validation import (
+    EPOCH_MAX,
+    ProtocolError,
+    validate_keys,
+)
 
 EPOCH_KEY = "x-epoch"
 """The metadata in which the gateway states its epoch when it opens a Transact stream."""
@@ -347,3 +351,8 @@ def clearing_from_proto(bank: pb.BankSnapshot | pb.GetTotalsResponse) -> dict[st
 def positions_from_proto(banks: Iterable[pb.BankSnapshot]) -> dict[str, dict[str, Clearing]]:
     """Decode the clearing accounts of a snapshot, by bank and currency."""
     return {bank.bank: clearing_from_proto(bank) for bank in banks}
+
+
+def timestamp_to_proto(at_us: int) -> Timestamp:
+    """Encode a Unix time in microseconds."""
+    return Timestamp(seconds=at_us // 1_000_000, nanos=at_us % 1_000_000 * 1000)

@@ -15,7 +15,7 @@ from jinja2 import nodes
 
 from nodes.web.base.i18n import LOCALES_FOLDER
 
-CUSTOMER_PAGES = LOCALES_FOLDER.parent
+CUSTOMER_PAGES = LOCALES_FOLDER.parent, LOCALES_FOLDER.parents[1] / "customers"
 ENGLISH_ONLY = re.compile(r"\{# english #\}.*?(\{# endenglish #\}|\Z)", re.DOTALL)
 """Marks a part of a template that only staff and the demo's visitors see, or that is the same in all languages."""
 
@@ -31,11 +31,15 @@ _MARKUP = re.compile(r'<[^>]*>|[<>"]')
 _GETTEXT = "_", "gettext", "ngettext", "pgettext"
 
 
+def _find_sources(pattern: str) -> list[Path]:
+    return sorted(path for folder in CUSTOMER_PAGES for path in folder.rglob(pattern))
+
+
 def extract() -> Catalog:
     """Return all messages that the customers' pages mark for translation."""
     source, options = Catalog(), {"trimmed": "true", "newstyle_gettext": "true", "silent": "false"}
     for pattern, method in (("*.py", "python"), ("*.j2", "jinja2.ext:babel_extract")):
-        for path in CUSTOMER_PAGES.rglob(pattern):
+        for path in _find_sources(pattern):
             for _line, message, _comments, context in extract_from_file(method, path, options=options):
                 source.add(message, context=context)
     return source
@@ -119,7 +123,7 @@ def main() -> None:
         elif path.read_bytes() != serialize(catalogue):
             problems.append(f"{path.name}: out of date: run `make translations`")
         problems += [f"{path.name}: {problem}" for problem in catalogue_problems(catalogue)]
-    for path in sorted(CUSTOMER_PAGES.rglob("*.j2")):
+    for path in _find_sources("*.j2"):
         problems += [f"{path.name}: not marked: {text}" for text in unmarked_text(path.read_text("utf-8"))]
     sys.exit("\n".join(problems) or None)
 

@@ -1,4 +1,4 @@
-"""Runs the read schedule (`nodes.common.scheduling.read_schedule`) on the event loop, and measures the cost of each read.
+"""Runs the `read_schedule` on the event loop, and measures the cost of each read.
 
 The cost of a read is the wall-clock time during which the event loop can do nothing else, so it includes any time
 spent waiting for a disk.

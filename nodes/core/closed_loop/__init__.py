@@ -1,0 +1,5 @@
+"""The rules of a closed loop, such as a campus or a festival.
+
+- Money enters and leaves in `batches`, or by `bank_transfers` that carry a member's `top_up` reference.
+- `figures` defines sales, top-ups and members, and `short_references` are the six digits on a receipt.
+"""

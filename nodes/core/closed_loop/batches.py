@@ -1,8 +1,8 @@
 """The rules for a batch of deposits or withdrawals, which decide what a run still has to order.
 
 The operator gives each *batch* a key. A payment ID depends neither on a row's position nor on its content (see
-`nodes.gateway.services.funding.attempts`), so the gateway's records alone show what the batch has done, however its file has
-been edited:
+`nodes.gateway.services.funding.attempts`), so the gateway's records alone show what the batch has done, however
+its file has been edited:
 
     an account's rows, compared with its committed amounts   action
     -------------------------------------------------------  ----------------------------------------------

@@ -9,8 +9,8 @@ checkpoint*. A chain that was truncated or rewritten no longer matches the check
 to alter every node to hide a change.
 
 The chain also covers *operator actions*. Each action is a line of text that has its own chain entry. Entries are
-numbered consecutively, with one exception: the recovery of the gateway's database (`nodes.core.history.records.Recovery`)
-skips the numbers of the entries that were lost.
+numbered consecutively, with one exception: the recovery of the gateway's database
+(`nodes.core.history.records.Recovery`) skips the numbers of the entries that were lost.
 
 The hash is SHA-256 over a canonical encoding, and each chain entry states the version of its encoding. Version 1
 is MessagePack, with each value in its shortest form. Each record is a map from field names to values, in

@@ -271,7 +271,7 @@ class BankRecords(Struct, frozen=True):
     file_errors: Sequence[str] = ()
     """Descriptions of any damage found in the file from which the records were read."""
     has_outbox: bool = False
-    """Whether the node has ever run with a connector to an institution's own ledger (see `nodes.core.own_ledger.outbox`)."""
+    """Whether the node has ever run with a connector to an institution's own ledger (`nodes.core.own_ledger`)."""
     count: int = 0
     """The number of journal entries that the node claims to have. It is used to show progress."""
     proof: bytes = b""

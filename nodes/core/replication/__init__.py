@@ -1,0 +1,1 @@
+"""Leader election by a `lease`, which `partitions` extends to partial network partitions."""

@@ -47,7 +47,7 @@ class Offer(Record, frozen=True):
     unfit_reason: str = ""
     """A one-line explanation of why the leader cannot do its work."""
     unreachable: tuple[str, ...] = ()
-    """The peers that the leader cannot reach. `nodes.core.replication.partitions` explains this field and the next two."""
+    """The peers that the leader cannot reach. `partitions` explains this field and the next two."""
     suspended: tuple[str, ...] = ()
     """The unreachable peers that have recently caused a failover."""
     reached_count: int = 0

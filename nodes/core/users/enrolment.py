@@ -18,6 +18,7 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
+from nodes.core.listed_accounts import is_at_other_bank
 from nodes.core.models import Transaction
 from nodes.core.roles import Role
 from nodes.core.users.registry import ProviderIdentity, RegistryError, User, UserAccount, is_relinked
@@ -89,11 +90,4 @@ def is_used_elsewhere(name: str, bank: str, transactions: Iterable[Transaction])
     """
     return any(
         transaction.initiator == name or is_at_other_bank(name, bank, transaction) for transaction in transactions
-    )
-
-
-def is_at_other_bank(name: str, bank: str, transaction: Transaction) -> bool:
-    """Return whether a transaction uses an account with this ``name`` at a bank other than ``bank``."""
-    return (transaction.payer == name and transaction.payer_bank != bank) or (
-        transaction.payee == name and transaction.payee_bank != bank
     )

@@ -1,4 +1,4 @@
-"""Passkeys, as stored in a user's record (`nodes.core.users.registry`), and the transaction digest that they sign."""
+"""Passkeys, as stored in a user's record in the `registry`, and the transaction digest that they sign."""
 
 from collections.abc import Sequence
 from hashlib import sha256

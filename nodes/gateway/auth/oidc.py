@@ -7,7 +7,8 @@ for the current term, and the gateway remembers which tickets have been used in 
 accepted only once, because after a failover no valid ticket produces its nonce.
 
 Every login asks the provider to authenticate the user again (``prompt=login``, ``max_age=0``). The token's
-``auth_time`` must confirm this, unless the provider's `nodes.core.users.providers.FreshLogin` setting relaxes the check.
+``auth_time`` must confirm this, unless the provider's `nodes.core.users.providers.FreshLogin` setting relaxes the
+check.
 
 In a mix-up attack, a hostile provider redirects the browser to another provider in the hope of receiving that
 provider's authorization code. To prevent this, each provider has its own redirect URI, and the ``iss`` parameter

@@ -35,7 +35,7 @@ from nodes.core.coordinator import Answer, Decided, Reply, Request, Superseded
 from nodes.core.models import AttemptKey, Decision, Reason
 from nodes.core.validation import format_payment_id
 from nodes.gateway.banks.connection import BankConnection
-from nodes.gateway.services.payments.codec import rejection_error
+from nodes.gateway.rejections import rejection_error
 from nodes.rpc.context import select_traceparent
 from nodes.rpc.interceptors.base import current_call
 from nodes.wire.codec import key_from_proto

@@ -3,6 +3,6 @@
 `live` commits changes to the registry. The other modules act on its contents: `bank_dialer` connects to the
 admitted banks, `opening` opens the accounts, and `limits` configures the payment limits.
 
-`idempotency` recognizes a repeated request to change a user, and `users_page` plans what users.json changes.
-`tills` restricts the API keys with which a stall has paired its tills.
+`idempotency` recognizes a repeated request to change a user, and `tills` restricts the keys of a stall's tills.
+`directory` finds accounts, `payees` tells a payer who owns one, and `people` finds users for staff.
 """

@@ -16,7 +16,7 @@ from interbank.names import fold_user
 from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest, OffboardUserRequest, SecureUserRequest
 from nodes.core.users.registry import Fingerprint, Task, User
 from nodes.gateway.batch import GatewayState
-from nodes.gateway.services.users.codec import KEY_RULE, check_field, is_key
+from nodes.gateway.fields import KEY_RULE, check_field, is_key
 from nodes.rpc.errors import idempotency_conflict
 
 KeyedRequest = AddUserRequest | ChangeUserRequest | SecureUserRequest | OffboardUserRequest

@@ -1,4 +1,4 @@
-"""Commits changes to the registry of users and banks (`nodes.core.users.registry`), and applies them during a term.
+"""Commits changes to the registry (`nodes.core.users.registry`), and applies them during a term.
 
 Users are read from the database on demand, so a large number of users costs neither memory nor start-up time.
 """

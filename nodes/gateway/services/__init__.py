@@ -1,7 +1,8 @@
-"""The gateway's gRPC services, such as `payments` for clients and `operator` for operators.
+"""The gateway's features, with one package for each subject.
 
-Before a handler runs, the interceptors in `nodes.rpc` enforce the access rule that its .proto file declares.
+A subject's `service` implements its RPCs, its `codec` converts their messages, and its other modules read the
+records. Before a handler runs, the interceptors in `nodes.rpc` enforce the access rule that its .proto file
+declares.
 
-`checkout` serves payment requests and mandates, `admin` changes users and banks, `proposals` holds the changes
-that await a second approver, and `webhooks` stores the webhook endpoints.
+A subject imports only the subjects below it, in the order that pyproject.toml lists. `payments` is the best start.
 """

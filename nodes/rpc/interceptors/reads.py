@@ -1,4 +1,4 @@
-"""Schedules read-only calls fairly, by running each as a `nodes.common.scheduling.read_scheduler.Reader` of its user.
+"""Schedules reads fairly, by running each as a `nodes.common.scheduling.read_scheduler.Reader` of its user.
 
 A method is considered read-only if it declares ``idempotency_level = NO_SIDE_EFFECTS``, or if it streams responses
 to a single request. Such a call waits for its turn each time it uses the engine. It is charged for all the time

@@ -1,6 +1,7 @@
 """Reads and takes the lease.
 
-`nodes.core.replication.lease` decides when a replica may take the lease. Afterwards, the store or the executor renews it.
+`nodes.core.replication.lease` decides when a replica may take the lease. Afterwards, the store or the executor
+renews it.
 """
 
 import asyncio

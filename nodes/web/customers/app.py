@@ -21,31 +21,29 @@ from nodes.web.base.static_files import read_static_files, with_static_files
 from nodes.web.base.targets import allowed_target
 from nodes.web.base.trimming import with_trimmed_fields, with_trimmed_links
 from nodes.web.customers.cashier import desk
-from nodes.web.customers.login import activation, oidc
-from nodes.web.customers.login import password as login
-from nodes.web.customers.merchant import api_keys, checkout, receive, takings, till, webhooks
-from nodes.web.customers.merchant import pairing as tills
+from nodes.web.customers.login import activation, oidc, password
+from nodes.web.customers.merchant import api_keys, checkout, pairing, receive, takings, till, webhooks
 from nodes.web.customers.payer import approval, send
 from nodes.web.customers.wallet import account, manifest, passkeys, payment, security, top_up
 from nodes.web.options import ConsoleOptions
 
 
 class Screens(NamedTuple):
-    """The screens of one package. The package contains their ``templates`` and ``static`` directories."""
+    """The screens of one audience. Each of the packages has ``templates``, and may have ``static`` files."""
 
-    package: str
+    packages: Sequence[str]
     routers: Sequence[APIRouter]
     exception_handlers: Sequence[tuple[type[Exception], Callable[[Request, Exception], Awaitable[Response]]]] = ()
 
 
 CUSTOMER_SCREENS = Screens(
-    "nodes.web.customers",
+    [f"nodes.web.customers.{name}" for name in ("login", "payer", "wallet", "cashier", "merchant")],
     [
         screen.router
         for screen in (
             # Routes are tried in order, and a crowd of payers uses only the first three screens.
             approval,
-            login,
+            password,
             send,
             sessions,
             passkeys,
@@ -60,7 +58,7 @@ CUSTOMER_SCREENS = Screens(
             receive,
             top_up,
             till,
-            tills,
+            pairing,
             takings,
             payment,
             manifest,
@@ -82,7 +80,7 @@ def create_app(console: Console, stop: asyncio.Event, groups: Sequence[Screens])
 
     Routes of earlier groups take precedence. The application's event streams end when ``stop`` is set.
     """
-    packages = [group.package for group in groups]
+    packages = [package for group in groups for package in group.packages] + ["nodes.web.base"]
     app = FastAPI(openapi_url=None, telemetry={"tracing": False})
     app.state.console, app.state.stop, app.state.templates = console, stop, load_templates(*packages)
     app.add_middleware(with_trimmed_fields)

@@ -18,7 +18,7 @@ from nodes.web.staff.oversight import audit_log, proposals
 from nodes.web.staff.state import StaffConsole
 
 _STAFF_SCREENS = Screens(
-    "nodes.web.staff",
+    ["nodes.web.staff", *(f"nodes.web.staff.{name}" for name in ("cluster", "money", "members", "oversight"))],
     [
         screen.router
         for screen in (

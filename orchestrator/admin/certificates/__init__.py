@@ -1,0 +1,1 @@
+"""Renews and revokes certificates over the network. `orchestrator.pki` manages their files."""

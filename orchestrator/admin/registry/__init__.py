@@ -1,0 +1,1 @@
+"""The commands that change users and banks: `apply`, `users`, `user_import` and a bank's `customers`."""

@@ -1,6 +1,7 @@
 """The settings and keys because of which a lost machine could not be recovered from another site.
 
-`cluster status` and `cluster doctor` both report these. `orchestrator.supervisor.jobs.shipments` judges the shipments.
+`cluster status` and `cluster doctor` both report these. `orchestrator.supervisor.jobs.shipments` judges the
+shipments.
 """
 
 from collections.abc import Iterator

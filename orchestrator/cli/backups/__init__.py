@@ -1,0 +1,1 @@
+"""The commands that take backups, ship them off site, and recover from them."""

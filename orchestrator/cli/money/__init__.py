@@ -1,0 +1,1 @@
+"""The commands about accounts, payments, settlement and audits."""

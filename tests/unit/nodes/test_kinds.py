@@ -23,7 +23,8 @@ from nodes.gateway.services.payments import expiry, views
 from nodes.gateway.services.payments.codec import payment_to_proto
 from nodes.presentation import explain
 from nodes.storage.kind_conditions import IS_NOT_REQUEST, IS_OPEN, sql_list
-from nodes.web.base.pages import load_templates
+from nodes.web.customers.app import create_app
+from nodes.web.staff.app import ALL_SCREENS
 from nodes.web.staff.money import accounts as account_pages
 from orchestrator.cli.money import accounts as account_commands
 from orchestrator.lab.harness import checker
@@ -35,7 +36,7 @@ from tests.support.stored_records import decision
 
 SEEN_BY_CUSTOMERS = TRAITS.keys() - kinds.HIDDEN - (kinds.FROM_BANK & kinds.TO_BANK)
 ACCOUNT_CHANGES = kinds.FUNDING | kinds.STATUS_CHANGES
-TEMPLATES = load_templates("nodes.web.staff", "nodes.web.customers")
+TEMPLATES = create_app(None, None, ALL_SCREENS).state.templates
 
 
 def for_kinds(selected):

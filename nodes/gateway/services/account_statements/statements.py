@@ -26,10 +26,10 @@ from nodes.core.users.registry import Bank
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.directory import AccountDetails, describe_accounts
-from nodes.gateway.services.payments.codec import timestamp_to_proto
 from nodes.gateway.services.payments.views import encode_payments, find_person_names
 from nodes.rpc.errors import DataLoss, invalid_fields
 from nodes.storage.turnover import DAY_US, MOVEMENT_KINDS, Turnover
+from nodes.wire.codec import timestamp_to_proto
 
 _PAGE_SIZE = 250
 

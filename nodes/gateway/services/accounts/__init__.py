@@ -1,0 +1,1 @@
+"""What an operator does to one account: deposits, withdrawals, freezes, closures and `reversals`."""

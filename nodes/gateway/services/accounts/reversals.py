@@ -14,9 +14,9 @@ from nodes.core.follow_ons import refund_of, refundable_minor
 from nodes.core.kinds import REFUNDABLE
 from nodes.core.models import BY_OPERATOR, Kind, Reason, Transaction
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.accounts.codec import parse_order
 from nodes.gateway.services.payments.balances import read_accounts
 from nodes.gateway.services.payments.lookup import find_original, parse_id
+from nodes.gateway.services.payments.operator_orders import parse_order
 from nodes.rpc.errors import RpcError, invalid_fields
 
 _ALTERNATIVES = {

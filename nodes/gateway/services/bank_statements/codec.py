@@ -11,7 +11,7 @@ from interbank.sanitize import escape_unprintable, quote
 from interbank.v1 import bank_statement_pb2 as pb
 from nodes.core.closed_loop.bank_transfers import BankTransfer, Statement, StatementEntry
 from nodes.core.users.registry import RegistryChange
-from nodes.gateway.services.users.codec import check_field
+from nodes.gateway.fields import check_field
 from nodes.rpc.errors import InvalidArgument
 
 ENTRIES_MAX = 5000

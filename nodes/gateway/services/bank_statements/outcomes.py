@@ -33,11 +33,11 @@ from nodes.core.closed_loop.top_up import find_references, guess_references, ref
 from nodes.core.models import Decision, Reason
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import check_field, parse_reason
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.bank_statements.codec import check_actor, entry_of, entry_to_proto, parse_statement
 from nodes.gateway.services.funding.attempts import load_outcomes
 from nodes.gateway.services.funding.preview import read_bank
-from nodes.gateway.services.users.codec import check_field, parse_reason
 from nodes.rpc.errors import FailedPrecondition, NotFound, Unavailable
 from nodes.storage.copy import pages
 

@@ -15,6 +15,7 @@ from nodes.core.closed_loop.bank_transfers import State
 from nodes.core.closed_loop.batches import describe_largest, is_final_decline
 from nodes.core.closed_loop.batches import shorten as list_some
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import check_field, parse_reason
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.bank_statements.codec import shorten
 from nodes.gateway.services.bank_statements.outcomes import (
@@ -27,7 +28,6 @@ from nodes.gateway.services.bank_statements.outcomes import (
     predict_declines,
     read_items,
 )
-from nodes.gateway.services.users.codec import check_field, parse_reason
 from nodes.presentation.cautions import WARNING_LABEL, warn_of_transfer
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument
 

@@ -1,4 +1,4 @@
-"""The service that turns the transfers on a real bank's statements into deposits (`nodes.core.closed_loop.bank_transfers`).
+"""Turns the transfers on a real bank's statements into deposits (`nodes.core.closed_loop.bank_transfers`).
 
 An import records all of its transfers in one commit, then orders the deposits, and last closes the records of the
 credited transfers. Wherever it stops, each recorded transfer therefore has a deposit or is in the unmatched list.
@@ -22,6 +22,7 @@ from nodes.core.closed_loop.bank_transfers import BankTransfer, State, is_worth_
 from nodes.core.closed_loop.batches import Row
 from nodes.core.models import Kind
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import check_field
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.bank_statements.codec import shorten
 from nodes.gateway.services.bank_statements.outcomes import (
@@ -41,7 +42,6 @@ from nodes.gateway.services.bank_statements.outcomes import (
 )
 from nodes.gateway.services.funding.funder import Funder
 from nodes.gateway.services.payments.submitter import actor_of
-from nodes.gateway.services.users.codec import check_field
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import RETRY_AFTER_S, RpcError, Unavailable
 from nodes.storage.gateway_tables import save_bank_transfers

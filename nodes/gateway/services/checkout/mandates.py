@@ -9,11 +9,11 @@ from nodes.core.mandates import format_mandate_id
 from nodes.core.models import Decision, IdempotencyKey
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.services.checkout import codec
-from nodes.gateway.services.payments.codec import timestamp_to_proto
 from nodes.gateway.services.payments.history import format_page_token, page_size, parse_page_token
 from nodes.gateway.services.payments.lookup import not_found
 from nodes.gateway.services.payments.views import find_endings
 from nodes.storage.interface import GatewayStore
+from nodes.wire.codec import timestamp_to_proto
 
 
 async def find_grant(mandate: IdempotencyKey, user: str, state: GatewayState) -> Decision:

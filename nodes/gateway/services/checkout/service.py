@@ -3,8 +3,8 @@
 Each handler reads the request or mandate that the caller refers to, builds a transaction from it, and submits the
 transaction. Only the coordinator decides whether a request is still open, or a mandate still allows a charge.
 
-A handler first checks whether the call is a retry (`nodes.gateway.services.payments.lookup.find_earlier`). A retry skips
-the checks that the original call has already passed.
+A handler first checks whether the call is a retry (`nodes.gateway.services.payments.lookup.find_earlier`). A retry
+skips the checks that the original call has already passed.
 """
 
 import secrets
@@ -42,14 +42,11 @@ from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.registry.tills import conceal_payer, is_till, require_own_key, restrict_request, sale_id
+from nodes.gateway.rejections import rejection_error
 from nodes.gateway.services.checkout import codec
 from nodes.gateway.services.checkout.mandates import describe_mandates, find_grant, list_mandates
 from nodes.gateway.services.checkout.transfers import Transfers
-from nodes.gateway.services.payments.codec import (
-    payment_id_from_request,
-    payment_to_proto,
-    rejection_error,
-)
+from nodes.gateway.services.payments.codec import payment_id_from_request, payment_to_proto
 from nodes.gateway.services.payments.history import (
     read_page,
     remember_filter,
@@ -57,6 +54,13 @@ from nodes.gateway.services.payments.history import (
     searching,
 )
 from nodes.gateway.services.payments.lookup import find_earlier, not_found, parse_request_id
+from nodes.gateway.services.payments.request_codec import (
+    parse_link,
+    parse_mandate_id,
+    request_to_proto,
+    status_after,
+    unknown_link,
+)
 from nodes.gateway.services.payments.submitter import Submitter, annotated
 from nodes.gateway.services.payments.views import describe_payment, describe_requests, find_endings
 from nodes.gateway.services.tills.undo import find_undo
@@ -112,7 +116,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         if answer.replayed or not created.expires_at_us:
             message = await self._read_request(created.key)
         else:
-            message = codec.request_to_proto(answer.decision, None, self._base_url)
+            message = request_to_proto(answer.decision, None, self._base_url)
         return pb.CreatePaymentRequestResponse(payment_request=message, replayed=answer.replayed)
 
     async def _admit_request(self, request: Transaction, state: GatewayState) -> Transaction:
@@ -227,7 +231,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
             if not where.status:
                 return found
             ended = {key: each.kind for key, each in (await store.load_follow_ons(_keys(found))).items()}
-            return [each for each in found if codec.status_after(ended.get(each.transaction.key)) == where.status]
+            return [each for each in found if status_after(ended.get(each.transaction.key)) == where.status]
 
         async def add(store: GatewayStore, found: Sequence[Decision]) -> None:
             page.payment_requests.extend(await describe_requests(store, found, self._base_url))
@@ -249,7 +253,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         """Return the payer's view of the payment request that a link identifies."""
         if request.HasField("transfer"):
             return pb.GetCheckoutResponse(checkout=await self._transfers.describe(request.transfer))
-        link = codec.parse_link(request.link)
+        link = parse_link(request.link)
 
         async def read(state: GatewayState) -> pb.GetOwnCheckoutResponse:
             if (request := await _find_linked(link, state)) is None:
@@ -267,7 +271,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         links: dict[bytes, list[tuple[int, bytes]]] = {}
         for index, link in enumerate(request.links):
             with suppress(NotFound):
-                request_id, secret = codec.parse_link(link)
+                request_id, secret = parse_link(link)
                 links.setdefault(request_id, []).append((index, secret))
 
         async def read(state: ReadState) -> tuple[dict[int, str], dict[str, User]]:
@@ -295,7 +299,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         """Return the payer's view of a payment request, and the calling user's approval of it, if any."""
         if request.HasField("transfer"):
             return await self._transfers.describe_own(request.transfer)
-        link, user = codec.parse_link(request.link), current_principal().user
+        link, user = parse_link(request.link), current_principal().user
         asked = await self._engine.query(partial(_find_linked, link)) or await self._find_lost_request(link, user)
 
         async def read(state: GatewayState) -> pb.GetOwnCheckoutResponse:
@@ -329,11 +333,11 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
 
     async def _view(self, request: Transaction, user: str, state: GatewayState) -> pb.GetOwnCheckoutResponse:
         ending = (await find_endings(state.store, [request.key])).get(request.key)
-        status = codec.status_after(ending.transaction.kind if ending else None)
+        status = status_after(ending.transaction.kind if ending else None)
         payee = await self._access.registry.load_enabled(request.payee, state)
         merchant = payee.merchant if payee else None
         if merchant is None and status == _OPEN:
-            raise codec.unknown_link()
+            raise unknown_link()
         if status == _OPEN and clock.now_us() >= request.expires_at_us:
             status = pb.PAYMENT_REQUEST_STATUS_EXPIRED
         assert request.request_terms is not None
@@ -356,7 +360,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         if request.HasField("transfer"):
             return await self._transfers.approve(request)
         user, payment_id = current_principal().user, payment_id_from_request(request.payment_id)
-        link, account = codec.parse_link(request.link), split_account(request.payer_account)
+        link, account = parse_link(request.link), split_account(request.payer_account)
         if account is None:
             raise invalid_fields(
                 ("payer_account", "must be an account in the form user@BANK, such as alice@ICICI")
@@ -415,7 +419,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
             return request, True
         payee = await self._access.registry.load_enabled(request.payee, state)
         if payee is None or payee.merchant is None:
-            raise codec.unknown_link()
+            raise unknown_link()
         return request, False
 
     # -- mandates ---------------------------------------------------------------
@@ -423,7 +427,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
     async def Charge(self, request: pb.ChargeRequest, context: Context) -> pb.ChargeResponse:
         """Collect a payment under a mandate that the calling merchant has received."""
         user, payment_id = current_principal().user, payment_id_from_request(request.payment_id)
-        mandate = codec.parse_mandate_id(request.mandate_id)
+        mandate = parse_mandate_id(request.mandate_id)
         try:
             validate_follow_on(request.amount_minor, request.memo, request.end_to_end_id)
         except ValidationError as error:
@@ -455,7 +459,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
 
     async def GetMandate(self, request: pb.GetMandateRequest, context: Context) -> pb.GetMandateResponse:
         """Return a mandate that the user has granted or received."""
-        mandate, user = codec.parse_mandate_id(request.mandate_id), resolve_subject(self._audit, request.user)
+        mandate, user = parse_mandate_id(request.mandate_id), resolve_subject(self._audit, request.user)
         return pb.GetMandateResponse(mandate=await self._engine.query(partial(_read_mandate, mandate, user)))
 
     async def ListMandates(self, request: pb.ListMandatesRequest, context: Context) -> pb.ListMandatesResponse:
@@ -465,7 +469,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
 
     async def RevokeMandate(self, request: pb.RevokeMandateRequest, context: Context) -> pb.RevokeMandateResponse:
         """Revoke a mandate if it has not been revoked yet, and return it."""
-        mandate, user = codec.parse_mandate_id(request.mandate_id), current_principal().user
+        mandate, user = parse_mandate_id(request.mandate_id), current_principal().user
         granted = await self._engine.query(partial(find_grant, mandate, user))
         await self._submitter.end(mandates.revocation_of(granted.transaction, user, clock.now_us()))
         return pb.RevokeMandateResponse(mandate=await self._engine.query(partial(_read_mandate, mandate, user)))
@@ -555,7 +559,7 @@ async def _find_linked(link: _Link, state: GatewayState) -> Transaction | None:
 
 
 def _link_not_found(state: GatewayState) -> RpcError:
-    return not_found(state, "link", codec.unknown_link().message)
+    return not_found(state, "link", unknown_link().message)
 
 
 async def _read_mandate(mandate: IdempotencyKey, user: str, state: GatewayState) -> pb.Mandate:

@@ -18,14 +18,15 @@ from nodes.gateway.access import Access
 from nodes.gateway.auth.passkeys import digest_purchase
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.checkout.codec import unknown_link
-from nodes.gateway.services.payments.codec import payment_id_from_request, payment_to_proto, timestamp_to_proto
+from nodes.gateway.services.payments.codec import payment_id_from_request, payment_to_proto
 from nodes.gateway.services.payments.history import list_payments
 from nodes.gateway.services.payments.lookup import not_found
+from nodes.gateway.services.payments.request_codec import unknown_link
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.payments.views import describe_payment
 from nodes.rpc.context import Principal, current_caller, current_principal
 from nodes.rpc.errors import PermissionDenied, ResourceExhausted, invalid_fields
+from nodes.wire.codec import timestamp_to_proto
 
 _DUPLICATE_WINDOW_US = 600_000_000
 """For this long after a payment, its payer is warned before the same amount goes to the same payee."""

@@ -17,10 +17,10 @@ from nodes.gateway.access import Access
 from nodes.gateway.auth.session_scope import SessionScope
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import check_field, parse_label
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.credentials.revocations import Revoker
 from nodes.gateway.services.payments.submitter import Submitter
-from nodes.gateway.services.users.codec import check_field, parse_label
 from nodes.rpc.context import Caller, Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, RpcError
 

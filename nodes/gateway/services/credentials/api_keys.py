@@ -21,19 +21,14 @@ from nodes.core.users.registry import User
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import check_field, parse_actor, parse_label, parse_reason
 from nodes.gateway.registry.tills import require_own_key, require_stall_name
-from nodes.gateway.services.payments.codec import timestamp_to_proto
+from nodes.gateway.services.credentials.codec import merchant_to_proto
 from nodes.gateway.services.payments.submitter import actor_of
-from nodes.gateway.services.users.codec import (
-    check_field,
-    merchant_to_proto,
-    parse_actor,
-    parse_label,
-    parse_reason,
-)
 from nodes.rpc.context import Caller, Context, current_caller, current_principal, peer_host
 from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, Unauthenticated
 from nodes.rpc.interceptors.access_control import require_scope
+from nodes.wire.codec import timestamp_to_proto
 
 _BY_THE_USER = "requested by the user"
 

@@ -8,8 +8,8 @@ from interbank.v1 import oidc_pb2_grpc
 from nodes.core.users.providers import is_url
 from nodes.gateway.access import Access
 from nodes.gateway.auth.session_scope import parse_session_scope
+from nodes.gateway.fields import check_field
 from nodes.gateway.logs.audit_log import PaymentAuditLog
-from nodes.gateway.services.users.codec import check_field
 from nodes.rpc.context import Context, current_caller, peer_host
 
 _CODE_MAX = 12_000

@@ -15,8 +15,9 @@ from nodes.gateway.auth.passkeys import digest_purchase
 from nodes.gateway.auth.session_scope import SessionScope, parse_session_scope
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import parse_label
 from nodes.gateway.logs.audit_log import PaymentAuditLog
-from nodes.gateway.services.users.codec import parse_label, passkey_to_proto
+from nodes.gateway.services.credentials.codec import passkey_to_proto
 from nodes.rpc.context import Caller, Context, current_caller, current_principal, peer_host
 from nodes.rpc.errors import FailedPrecondition, NotFound, Unauthenticated
 from nodes.security.webauthn import credential_id

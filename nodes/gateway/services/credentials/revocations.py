@@ -23,12 +23,12 @@ from nodes.core.users.registry import User, lock
 from nodes.gateway.auth.authenticator import Authenticator
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import parse_name, parse_reason
 from nodes.gateway.registry.idempotency import check_key
 from nodes.gateway.registry.live import LiveRegistry
 from nodes.gateway.services.checkout.mandates import describe_mandates
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.payments.views import describe_payments
-from nodes.gateway.services.users import codec
 from nodes.rpc.context import Caller
 from nodes.rpc.errors import RETRY_AFTER_S, NotFound, Unavailable
 
@@ -47,7 +47,7 @@ async def lock_user(
 
     Call this in an engine query. Raises `RpcError` if the request is invalid or the user does not exist.
     """
-    name, why = codec.parse_name(request.name), (request.actor, codec.parse_reason(request.reason))
+    name, why = parse_name(request.name), (request.actor, parse_reason(request.reason))
     use = await check_key(request, state)
     if (old := (await state.store.registry.load_users([name])).get(name)) is None:
         raise NotFound(f"there is no user {name}: run `cluster user ls` to list the users")

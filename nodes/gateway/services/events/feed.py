@@ -25,7 +25,8 @@ from nodes.core.kinds import APPROVALS, TRAITS
 from nodes.core.models import LOST_MEMO, PAYMENT_ID_BYTES, Decision, IdempotencyKey, Kind
 from nodes.core.users.webhooks import Truncation
 from nodes.gateway.batch import ReadState
-from nodes.gateway.services.checkout.codec import mandate_to_proto, request_to_proto
+from nodes.gateway.services.checkout.codec import mandate_to_proto
+from nodes.gateway.services.payments.request_codec import request_to_proto
 from nodes.gateway.services.payments.views import encode_payments
 from nodes.rpc.errors import invalid_fields
 from nodes.storage.interface import GatewayStore

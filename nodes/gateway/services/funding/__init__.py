@@ -1,0 +1,5 @@
+"""Batches of deposits or withdrawals, including the `payouts` of stalls.
+
+`attempts` finds what has become of each row, `preview` applies the rules in `nodes.core.closed_loop.batches` to
+the result, and `funder` orders the rows that remain.
+"""

@@ -12,7 +12,7 @@ from interbank.v1.payment_pb2 import DeclineReason, Outcome, TransactionKind
 from nodes.core.closed_loop.batches import Batch, Progress, Row, normalize_row_id, payout_window
 from nodes.core.kinds import FUNDING
 from nodes.core.models import Kind, Transaction
-from nodes.gateway.services.accounts.codec import parse_change
+from nodes.gateway.services.payments.operator_orders import parse_change
 from nodes.rpc.errors import invalid_fields
 
 _PLACEHOLDER_ID = str(UUID(int=1))

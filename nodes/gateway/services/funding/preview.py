@@ -1,4 +1,4 @@
-"""Gathers the records and balances for the rules in `nodes.core.closed_loop.batches`, and describes a proposed batch."""
+"""Gathers the records and balances for `nodes.core.closed_loop.batches`, and describes a proposed batch."""
 
 import asyncio
 from collections import defaultdict

@@ -1,8 +1,8 @@
 """The figures on the staff's overview: the sales and top-ups of 30 days, the members, and the money outstanding.
 
-As in `nodes.gateway.services.tills.takings`, nothing is stored, so a payment costs no more and a recovery has nothing to
-repair. The first calls of an epoch read the users' records and the decisions of these days, which the search index
-finds without reading older ones. A later call reads only what is new.
+As in `nodes.gateway.services.tills.takings`, nothing is stored, so a payment costs no more and a recovery has
+nothing to repair. The first calls of an epoch read the users' records and the decisions of these days, which the
+search index finds without reading older ones. A later call reads only what is new.
 """
 
 import asyncio

@@ -1,9 +1,10 @@
 """Asks a bank for its record of an attempt, so that an operator can resolve the attempt."""
 
 from interbank.v1 import bank_pb2
+from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
 from nodes.core.models import AttemptKey
 from nodes.gateway.engine import PaymentEngine
-from nodes.rpc.errors import NotFound, Unavailable
+from nodes.rpc.errors import NotFound, Unavailable, invalid_fields
 from nodes.wire.codec import key_from_proto
 
 OPERATOR_RETRY_AFTER_S = 1.0
@@ -29,3 +30,9 @@ async def read_bank_record(engine: PaymentEngine, bank: str, key: AttemptKey) ->
         message = f"the records of every bank in this payment are required, but {error}"
         raise Unavailable(message, retry_after_s=OPERATOR_RETRY_AFTER_S) from error
     return next((record for record in response.transactions if key_from_proto(record.key) == key), None)
+
+
+def validate_justification(reason: str) -> None:
+    """Raise `InvalidArgument` unless ``reason`` is a valid reason for an action on an in-doubt attempt."""
+    if not is_valid_justification(reason):
+        raise invalid_fields(("reason", f"must be one line of 1 to {JUSTIFICATION_MAX} characters"))

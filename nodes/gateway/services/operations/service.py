@@ -43,9 +43,13 @@ from nodes.gateway.banks.snapshots import SnapshotUnavailable
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
-from nodes.gateway.services.accounts.codec import validate_justification
 from nodes.gateway.services.operations.figures import Figures
-from nodes.gateway.services.operations.in_doubt import OPERATOR_RETRY_AFTER_S, find_prepared, read_bank_record
+from nodes.gateway.services.operations.in_doubt import (
+    OPERATOR_RETRY_AFTER_S,
+    find_prepared,
+    read_bank_record,
+    validate_justification,
+)
 from nodes.gateway.services.payments.codec import keys_from_request
 from nodes.gateway.services.payments.lookup import Selector, parse_id
 from nodes.gateway.services.payments.search import search_payments

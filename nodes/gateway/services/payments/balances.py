@@ -14,9 +14,7 @@ from nodes.core.users.registry import Bank
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.payments.codec import (
-    rejection_error,
-)
+from nodes.gateway.rejections import rejection_error
 from nodes.rpc.errors import (
     RETRY_AFTER_S,
     NotFound,

@@ -3,39 +3,23 @@
 import math
 from collections.abc import Iterable
 
-from google.protobuf.timestamp_pb2 import Timestamp
 from msgspec import json
 
-from interbank.errors import DIFFERS, RETRY_ADVICE
 from interbank.names import format_transaction_id
 from interbank.v1 import bank_pb2, payment_pb2
 from nodes.core.coordinator import (
-    Answer,
-    BankUnavailable,
-    BankUnknown,
-    DiskFull,
-    IdempotencyConflict,
-    Overloaded,
     PendingAttempt,
-    RecordConflict,
-    WrongClock,
 )
 from nodes.core.kinds import FUNDING, TRAITS
 from nodes.core.mandates import format_mandate_id, mandate_of
 from nodes.core.models import BY_OPERATOR, LOST_MEMO, AttemptKey, Decision, Kind, Transaction
 from nodes.core.validation import ProtocolError, ValidationError, format_payment_id, parse_payment_id
 from nodes.rpc.errors import (
-    RETRY_AFTER_S,
-    DataLoss,
     InvalidArgument,
-    NotFound,
-    ResourceExhausted,
     RpcError,
-    Unavailable,
-    idempotency_conflict,
     invalid_fields,
 )
-from nodes.wire.codec import keys_from_proto
+from nodes.wire.codec import keys_from_proto, timestamp_to_proto
 
 _WITH_PUBLIC_REASON = FUNDING | {Kind.REFUND}
 
@@ -54,11 +38,6 @@ def keys_from_request(keys: Iterable[bank_pb2.TransactionKey]) -> list[AttemptKe
         return keys_from_proto(keys)
     except ProtocolError as error:
         raise InvalidArgument(f"transactions.{error}") from error
-
-
-def timestamp_to_proto(at_us: int) -> Timestamp:
-    """Encode a Unix time in microseconds."""
-    return Timestamp(seconds=at_us // 1_000_000, nanos=at_us % 1_000_000 * 1000)
 
 
 def public_kind(transaction: Transaction) -> Kind:
@@ -153,36 +132,3 @@ def error_to_proto(error: RpcError) -> payment_pb2.PayError:
         violations=[payment_pb2.FieldViolation(field=field, description=text) for field, text in error.violations],
         retry_after_ms=math.ceil((error.retry_after_s or 0) * 1000),
     )
-
-
-def rejection_error(answer: Answer) -> RpcError:  # noqa: PLR0911 - one for each answer
-    """Return the error for a transaction that the coordinator did not start."""
-    match answer:
-        case IdempotencyConflict(field):
-            advice = (
-                "use a separate key for a payment request, for its capture and for each refund"
-                if field == "kind"
-                else "look up that payment before you pay again with a new key"
-            )
-            message = f"this is already the idempotency key of another payment: {field}{DIFFERS}; {advice}"
-            return idempotency_conflict(field, message)
-        case BankUnknown(bank, field):
-            message = f"there is no bank {bank[:40]!r}"
-            return NotFound(message, [(field, message)])
-        case BankUnavailable(bank):
-            message = f"{bank} is unavailable{RETRY_ADVICE}"
-            return Unavailable(message, retry_after_s=RETRY_AFTER_S)
-        case DiskFull(node):
-            message = f"{node} is short of disk space{RETRY_ADVICE}"
-            return Unavailable(message, retry_after_s=RETRY_AFTER_S)
-        case WrongClock(node):
-            message = f"the clock of {node} is not trusted{RETRY_ADVICE}"
-            return Unavailable(message, retry_after_s=RETRY_AFTER_S)
-        case Overloaded():
-            message = "too many payments are in flight; retry later with the same payment ID"
-            return ResourceExhausted(message, retry_after_s=RETRY_AFTER_S)
-        case RecordConflict(bank):
-            holder = bank or "a bank"
-            return DataLoss(f"{holder}'s record of this payment contradicts the gateway's; contact the operator")
-        case _:
-            raise AssertionError(f"{answer} is not a rejection")

@@ -29,8 +29,8 @@ from nodes.core.mandates import mandate_of
 from nodes.core.models import Decision, IdempotencyKey, Kind, Transaction
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.checkout.codec import parse_mandate_id
 from nodes.gateway.services.payments.lookup import not_found, parse_id
+from nodes.gateway.services.payments.request_codec import parse_mandate_id
 from nodes.gateway.services.payments.sale_search import choose_sales, limit_scan, restrict_to_sales
 from nodes.gateway.services.payments.views import describe_payments, find_merchant_names, find_person_names
 from nodes.rpc.errors import RpcError, invalid_fields

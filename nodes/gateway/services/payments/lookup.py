@@ -37,7 +37,8 @@ from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, Trans
 from nodes.core.settlement import Window
 from nodes.core.validation import parse_payment_id
 from nodes.gateway.batch import GatewayState, ReadState
-from nodes.gateway.services.payments.codec import public_kind, rejection_error
+from nodes.gateway.rejections import rejection_error
+from nodes.gateway.services.payments.codec import public_kind
 from nodes.rpc.errors import (
     RETRY_AFTER_S,
     NotFound,

@@ -44,17 +44,12 @@ from nodes.gateway.auth.subject import require_console, resolve_subject
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine, lose_response
 from nodes.gateway.logs.audit_log import PaymentAuditLog
-from nodes.gateway.services.checkout.codec import parse_link
+from nodes.gateway.rejections import rejection_error
 from nodes.gateway.services.payments import lookup
 from nodes.gateway.services.payments.balances import explain_top_ups, read_accounts
-from nodes.gateway.services.payments.codec import (
-    error_to_proto,
-    payment_id_from_request,
-    payment_to_proto,
-    rejection_error,
-    timestamp_to_proto,
-)
+from nodes.gateway.services.payments.codec import error_to_proto, payment_id_from_request, payment_to_proto
 from nodes.gateway.services.payments.history import list_payments
+from nodes.gateway.services.payments.request_codec import parse_link
 from nodes.gateway.services.payments.submitter import Submitter, annotated
 from nodes.gateway.services.payments.views import describe_payment
 from nodes.replica.service import Finish
@@ -69,6 +64,7 @@ from nodes.rpc.errors import (
 )
 from nodes.rpc.interceptors.limits import admit_items
 from nodes.storage.origins import load_origins
+from nodes.wire.codec import timestamp_to_proto
 
 PAYMENTS_PER_MESSAGE_MAX = 4096
 """The most payments in one PayMany message. The size limit alone would allow 65,000 empty, invalid payments."""

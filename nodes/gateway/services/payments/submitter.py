@@ -11,7 +11,7 @@ from nodes.core.validation import ValidationError, annotate
 from nodes.gateway.auth.step_up import StepUp
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
-from nodes.gateway.services.payments.codec import rejection_error
+from nodes.gateway.rejections import rejection_error
 from nodes.gateway.services.payments.lookup import find_earlier
 from nodes.rpc.context import Caller, current_caller
 from nodes.rpc.errors import (

@@ -16,8 +16,8 @@ from nodes.core.models import Decision, IdempotencyKey, Kind
 from nodes.core.users.display_names import shorten_name
 from nodes.core.users.registry import User
 from nodes.core.validation import format_payment_id
-from nodes.gateway.services.checkout.codec import request_to_proto
 from nodes.gateway.services.payments.codec import payment_to_proto
+from nodes.gateway.services.payments.request_codec import request_to_proto
 from nodes.storage.interface import GatewayStore
 from nodes.storage.origins import load_origins
 

@@ -1,0 +1,1 @@
+"""Proposals, which are operators' calls that wait for a second approver."""

@@ -1,11 +1,11 @@
-"""Proposals, which are calls that wait for approval by a second operator (`nodes.gateway.services.proposals.gate`).
+"""Proposals, which are calls that wait for approval by a second operator (see `gate`).
 
     WAITING -> RUNNING -> DONE | REFUSED | UNCONFIRMED      another operator accepts the proposal
     WAITING -> REJECTED | EXPIRED | CANCELLED
     UNCONFIRMED -> RUNNING                                  another operator finishes it, while ``can_finish``
 
-Each state is durable before anything depends on it (`nodes.gateway.services.proposals.store`). A request runs again
-only if it is idempotent, so it never has an effect twice. Nor does it repeat a decline
+Each state is durable before anything depends on it (`nodes.gateway.services.proposals.store`). A request runs
+again only if it is idempotent, so it never has an effect twice. Nor does it repeat a decline
 (`nodes.gateway.services.funding.funder`).
 
 A proposal is cancelled when its subject changes. Freezing a frozen account or disabling a disabled user counts as
@@ -60,11 +60,12 @@ from nodes.core.users.registry import RegistryError, User
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import parse_name
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.registry.idempotency import KeyedRequest, check_key
 from nodes.gateway.registry.live import check_names
-from nodes.gateway.services.accounts.codec import parse_change, refuse_derived_id
 from nodes.gateway.services.accounts.reversals import find_reversal
+from nodes.gateway.services.accounts.service import refuse_derived_id
 from nodes.gateway.services.credentials.revocations import lock_user
 from nodes.gateway.services.funding.funder import (
     Approval,
@@ -72,11 +73,12 @@ from nodes.gateway.services.funding.funder import (
     find_made_by_hand,
     refuse_made_by_hand,
 )
+from nodes.gateway.services.payments.operator_orders import parse_change
 from nodes.gateway.services.proposals.gate import is_protective, needs_approval, refuse_operator_change, subject_of
 from nodes.gateway.services.proposals.steps import list_steps
 from nodes.gateway.services.proposals.store import LIFETIME_S, Held, Origin, ProposalStore, basis_of
 from nodes.gateway.services.proposals.text import ERASABLE_LABELS, describe_request, find_duplicates
-from nodes.gateway.services.users.codec import check_password_source, merchant_from_proto, parse_name
+from nodes.gateway.services.users.codec import check_password_source, merchant_from_proto
 from nodes.presentation.cautions import WARNING_LABEL
 from nodes.rpc.context import Caller, Context, current_caller, current_principal, peer_host, set_caller
 from nodes.rpc.errors import (

@@ -38,14 +38,9 @@ from nodes.core.users.registry import NO_LIMITS, Task, User
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import check_field, parse_name, parse_reason
 from nodes.gateway.registry.idempotency import check_key
 from nodes.gateway.registry.people import load_people
-from nodes.gateway.services.accounts.codec import (
-    parse_change,
-    validate_justification,
-    validate_number_and_actor,
-    validate_settlement,
-)
 from nodes.gateway.services.accounts.reversals import (
     explain_decline,
     find_reversal,
@@ -53,12 +48,14 @@ from nodes.gateway.services.accounts.reversals import (
     read_refundable,
 )
 from nodes.gateway.services.bank_statements.proposal import describe_import, describe_resolution
-from nodes.gateway.services.checkout.codec import parse_mandate_id
 from nodes.gateway.services.checkout.mandates import find_grant
 from nodes.gateway.services.funding.preview import describe_batch
-from nodes.gateway.services.operations.in_doubt import find_prepared
+from nodes.gateway.services.operations.in_doubt import find_prepared, validate_justification
 from nodes.gateway.services.payments.codec import keys_from_request
 from nodes.gateway.services.payments.lookup import find_window
+from nodes.gateway.services.payments.operator_orders import parse_change
+from nodes.gateway.services.payments.request_codec import parse_mandate_id
+from nodes.gateway.services.settlement.codec import validate_number_and_actor, validate_settlement
 from nodes.gateway.services.users import codec
 from nodes.gateway.services.users.task_progress import (
     check_balances,
@@ -221,7 +218,7 @@ async def find_duplicates(change: Transaction, state: GatewayState) -> set[str]:
 async def _describe_new_user(
     request: AddUserRequest, known: User | None, engine: PaymentEngine, currency: str
 ) -> Description:
-    name, role = codec.parse_name(request.name), codec.parse_role(request.role)
+    name, role = parse_name(request.name), codec.parse_role(request.role)
     codec.check_float(request)
     if known and (await engine.query(partial(check_key, request))).begun:
         await engine.query(partial(load_subject, request))
@@ -229,9 +226,7 @@ async def _describe_new_user(
         raise FailedPrecondition(
             f"there is already a user {name}, and user names cannot be reused: choose another name"
         )
-    codec.check_field(
-        "invite", request.invite or bool(request.subject), "is required for a user without a subject"
-    )
+    check_field("invite", request.invite or bool(request.subject), "is required for a user without a subject")
     login = [_describe_subject(request.subject)] if request.subject else []
     if request.invite:
         login.append(_describe_link(request))
@@ -277,9 +272,7 @@ async def _describe_user_change(
     request: ChangeUserRequest, user: User | None, engine: PaymentEngine, currency: str
 ) -> Description:
     if user is None:
-        raise NotFound(
-            f"there is no user {codec.parse_name(request.name)}: run `cluster user ls` to list the users"
-        )
+        raise NotFound(f"there is no user {parse_name(request.name)}: run `cluster user ls` to list the users")
     details = [("User", user.name), *await _describe_linked_accounts(user.name, request, engine)]
     if request.HasField("role"):
         details.append(("New role", _ROLES[codec.parse_role(request.role)]))
@@ -288,10 +281,8 @@ async def _describe_user_change(
         if user.locked_at_us and not request.is_disabled:
             status += " The user's credentials, API keys and mandates work again, including any that a thief has."
         details.append(("Status", status))
-    codec.check_field(
-        "remove_passkeys", not request.remove_passkeys, "requires a new password in the same request"
-    )
-    codec.check_field("keep_mandates", request.invite or not request.keep_mandates, "requires `invite`")
+    check_field("remove_passkeys", not request.remove_passkeys, "requires a new password in the same request")
+    check_field("keep_mandates", request.invite or not request.keep_mandates, "requires `invite`")
     if request.invite:
         details.append(_describe_link(request))
         replaced = f"Using the link replaces any password and all passkeys (currently {len(user.passkeys)})."
@@ -380,7 +371,7 @@ def _describe_common_fields(
         return "the default, if any" if minor is None else format_money(minor, currency)
 
     for account in codec.accounts_from_proto(request.accounts):
-        codec.check_field(
+        check_field(
             "accounts", not account.iban, "cannot include an IBAN, because IBANs can be set only in users.json"
         )
         balance = format_money(account.opening_minor, currency)
@@ -402,17 +393,17 @@ def _describe_common_fields(
         elif user and user.merchant and user.merchant.is_cashier:
             yield "Cashier", "No longer a cashier: the balance is paid out like a stall's takings."
         yield "Merchant sites", f"Payers can be sent back to {', '.join(request.merchant.origins) or 'no site'}"
-    yield "Reason", codec.parse_reason(request.reason)
+    yield "Reason", parse_reason(request.reason)
 
 
 def _describe_securing(request: SecureUserRequest) -> Description:
-    name = codec.parse_name(request.name)
+    name = parse_name(request.name)
     status = "The user is already disabled, and stays disabled whether you accept or reject this proposal."
     details = [
         ("User", name),
         ("Status", status),
         ("Effect", _ERASURE),
-        ("Reason", codec.parse_reason(request.reason)),
+        ("Reason", parse_reason(request.reason)),
     ]
     return Description(f"Erase the credentials of {name}, who is now locked out", details)
 
@@ -433,13 +424,13 @@ async def _describe_replacement(request: SecureUserRequest, engine: PaymentEngin
         ("Effect", _ERASURE),
         _describe_link(request),
         (cautions.ADVICE_LABEL, cautions.CHECK_WHO_ASKS),
-        ("Reason", codec.parse_reason(request.reason)),
+        ("Reason", parse_reason(request.reason)),
     ]
     return Description(f"Replace the login of {user.name}", details)
 
 
 async def _describe_offboarding(request: OffboardUserRequest, engine: PaymentEngine, currency: str) -> Description:
-    name, amounts = codec.parse_name(request.name), codec.balances_from_proto(request.balances)
+    name, amounts = parse_name(request.name), codec.balances_from_proto(request.balances)
     await check_balances(request, engine)
     user, use = await engine.query(partial(load_subject, request))
     was_begun = bool(user.fingerprint and user.fingerprint.task is Task.OFFBOARD and not use.begun)
@@ -456,7 +447,7 @@ async def _describe_offboarding(request: OffboardUserRequest, engine: PaymentEng
         ),
         ("Effect", effect),
         (cautions.ADVICE_LABEL, cautions.DO_NOT_PAY_YET),
-        ("Reason", codec.parse_reason(request.reason)),
+        ("Reason", parse_reason(request.reason)),
         *_warn(cautions.EARLIER_DEPARTURE, applies=was_begun),
     ]
     total = format_money(sum(amounts.values()), currency)
@@ -464,7 +455,7 @@ async def _describe_offboarding(request: OffboardUserRequest, engine: PaymentEng
 
 
 async def _describe_key_revocation(request: RevokeUserApiKeyRequest, engine: PaymentEngine) -> Description:
-    name, reason = codec.parse_name(request.user), codec.parse_reason(request.reason)
+    name, reason = parse_name(request.user), parse_reason(request.reason)
     users = await engine.query(lambda state: state.store.registry.load_users([name]))
     key = next((key for user in users.values() for key in user.api_keys if key.id == request.id), None)
     if key is None:
@@ -475,12 +466,12 @@ async def _describe_key_revocation(request: RevokeUserApiKeyRequest, engine: Pay
 
 
 async def _describe_mandate_revocation(request: RevokeUserMandateRequest, engine: PaymentEngine) -> Description:
-    mandate, name = parse_mandate_id(request.mandate_id), codec.parse_name(request.user)
+    mandate, name = parse_mandate_id(request.mandate_id), parse_name(request.user)
     grant = (await engine.query(partial(find_grant, mandate, name))).transaction
     details = [
         ("Mandate", format_mandate_id(mandate)),
         ("Effect", f"{grant.payee} can make no more charges under this mandate. This cannot be undone."),
-        ("Reason", codec.parse_reason(request.reason)),
+        ("Reason", parse_reason(request.reason)),
     ]
     return Description(f"Revoke a mandate from {grant.payer}@{grant.payer_bank} to {grant.payee}", details)
 

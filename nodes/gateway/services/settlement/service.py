@@ -17,11 +17,11 @@ from nodes.core.settlement import Debt, Window, Windows
 from nodes.gateway.batch import GatewayState, close_window, store_window
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
-from nodes.gateway.services.accounts.codec import validate_number_and_actor, validate_settlement
 from nodes.gateway.services.payments.lookup import find_window
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
 from nodes.gateway.services.settlement.accounts import list_window_accounts
 from nodes.gateway.services.settlement.balances import read_balances
+from nodes.gateway.services.settlement.codec import validate_number_and_actor, validate_settlement
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, RpcError, Unavailable
 

@@ -31,11 +31,11 @@ from nodes.core.users.api_keys import ApiKey
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.account_statements.statements import period_of_days
-from nodes.gateway.services.payments.codec import timestamp_to_proto
 from nodes.rpc.errors import invalid_fields
 from nodes.storage.origins import load_origins
 from nodes.storage.search import terms
 from nodes.storage.search.reader import search
+from nodes.wire.codec import timestamp_to_proto
 
 _STEP_ROWS = 500
 _CACHED_ROWS_MAX = 30_000

@@ -13,7 +13,7 @@ from nodes.core.roles import Scope
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.tills import conceal_payer, require_own_key, require_stall_name, sale_id
-from nodes.gateway.services.payments.codec import payment_id_from_request, timestamp_to_proto
+from nodes.gateway.services.payments.codec import payment_id_from_request
 from nodes.gateway.services.payments.history import read_page, searching
 from nodes.gateway.services.payments.views import (
     describe_payments,
@@ -26,6 +26,7 @@ from nodes.gateway.services.tills.takings import DailySales
 from nodes.rpc.context import Principal, current_caller
 from nodes.storage.interface import GatewayStore
 from nodes.storage.search import terms
+from nodes.wire.codec import timestamp_to_proto
 
 _YEAR_9000_US = 221_845_392_000_000_000
 """Keeps any requested time within the range of a timestamp."""

@@ -18,19 +18,13 @@ from nodes.core.users.registry import RegistryError, User, check_subjects, ident
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import check_field, parse_name, parse_reason
 from nodes.gateway.services.member_banks.registration import calling_bank
-from nodes.gateway.services.payments.codec import timestamp_to_proto
-from nodes.gateway.services.users.codec import (
-    USERS_PAGE,
-    check_field,
-    parse_display_name,
-    parse_name,
-    parse_reason,
-    parse_subject,
-)
+from nodes.gateway.services.users.codec import USERS_PAGE, parse_display_name, parse_subject
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, NotFound, ResourceExhausted
 from nodes.storage.registry_change import changed_display_names
+from nodes.wire.codec import timestamp_to_proto
 
 _Changes = list[tuple[User | None, User]]
 """Each user before and after a call."""

@@ -39,6 +39,7 @@ from nodes.gateway.access import Access
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import KEY_RULE, check_field, is_key, parse_actor, parse_name, parse_reason
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.registry.idempotency import KeyedRequest, KeyUse, check_key
 from nodes.gateway.registry.live import (
@@ -49,15 +50,16 @@ from nodes.gateway.registry.live import (
     start_note,
 )
 from nodes.gateway.registry.people import find_users
-from nodes.gateway.services.checkout.codec import parse_mandate_id
 from nodes.gateway.services.checkout.mandates import find_grant, list_mandates
 from nodes.gateway.services.credentials.activation import invite
 from nodes.gateway.services.credentials.revocations import Revoker
+from nodes.gateway.services.member_banks.codec import banks_from_proto, provider_from_proto, providers_from_proto
 from nodes.gateway.services.member_banks.retirement import Retirement
+from nodes.gateway.services.payments.request_codec import parse_mandate_id
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
 from nodes.gateway.services.proposals.gate import is_protective, refuse_operator_change
 from nodes.gateway.services.users import codec
-from nodes.gateway.services.users.codec import USERS_PAGE, check_field
+from nodes.gateway.services.users.codec import USERS_PAGE
 from nodes.gateway.services.users.task_progress import (
     describe_task,
     load_owed_minor,
@@ -114,7 +116,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         The call stops before the end of the page if the registry contains many users in that range of names who
         are not in the file. The response then tells the client where to continue.
         """
-        caller, actor = current_caller(), codec.parse_actor(request.actor)
+        caller, actor = current_caller(), parse_actor(request.actor)
         check_field(
             "digest",
             request.digest.isalnum() and len(request.digest) <= 64,
@@ -176,10 +178,10 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
 
     async def ApplyBanks(self, request: pb.ApplyBanksRequest, context: Context) -> pb.ApplyBanksResponse:
         """Replace the list of admitted banks, and put the applied configuration into effect."""
-        caller, actor, registry = current_caller(), codec.parse_actor(request.actor), self._registry
-        declared = codec.banks_from_proto(request.banks)
-        providers = codec.providers_from_proto(request.providers, declared)
-        check_field("start_id", codec.is_key(request.start_id), codec.KEY_RULE)
+        caller, actor, registry = current_caller(), parse_actor(request.actor), self._registry
+        declared = banks_from_proto(request.banks)
+        providers = providers_from_proto(request.providers, declared)
+        check_field("start_id", is_key(request.start_id), KEY_RULE)
 
         async def apply(state: GatewayState) -> pb.ApplyBanksResponse:
             await self._require_applicable(state, fold_currency(request.currency))
@@ -252,7 +254,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
 
     async def RetireBank(self, request: pb.RetireBankRequest, context: Context) -> pb.RetireBankResponse:
         """Retire a bank, or return everything that prevents its retirement."""
-        why = codec.parse_actor(request.actor), codec.parse_reason(request.reason)
+        why = parse_actor(request.actor), parse_reason(request.reason)
         check_field("bank", is_bank_name(request.bank), "must be the name of a bank")
         self._registry.require_open()
         return await Retirement(self._engine, self._access, request, why).run(current_caller(), self._revoker)
@@ -265,7 +267,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             declared.name == STAFF or is_bank_name(declared.name),
             f"must be the name of a bank, or {STAFF}",
         )
-        provider = codec.provider_from_proto(declared)
+        provider = provider_from_proto(declared)
         are_valid = len(uris) <= REDIRECT_URIS_MAX and all(map(is_url, uris))
         check_field("redirect_uris", are_valid, f"must be a list of at most {REDIRECT_URIS_MAX} HTTP URLs")
         findings = await check_provider(provider, declared.client_secret, uris, self._access.oidc.proxy)
@@ -329,7 +331,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
 
     async def AddUser(self, request: pb.AddUserRequest, context: Context) -> pb.AddUserResponse:
         """Create a user. The name must not belong to any existing or former user."""
-        caller, why, name = current_caller(), _parse_why(request), codec.parse_name(request.name)
+        caller, why, name = current_caller(), _parse_why(request), parse_name(request.name)
         self._registry.require_open()
         codec.check_password_source(request, is_console=caller.identity.is_console)
         check_field(
@@ -500,7 +502,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
 
     async def ChangeUser(self, request: pb.ChangeUserRequest, context: Context) -> pb.ChangeUserResponse:
         """Update the fields of a user that are set in the request."""
-        caller, why, name = current_caller(), _parse_why(request), codec.parse_name(request.name)
+        caller, why, name = current_caller(), _parse_why(request), parse_name(request.name)
         self._registry.require_open()
         codec.check_password_source(request, is_console=caller.identity.is_console)
         accounts, fields = self._parse_accounts(request.accounts, why[0]), dict[str, object]()
@@ -578,7 +580,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
 
     async def SecureUser(self, request: pb.SecureUserRequest, context: Context) -> pb.SecureUserResponse:
         """Revoke a user's credentials, and then the mandates and payment requests created with them."""
-        caller, why, name = current_caller(), _parse_why(request), codec.parse_name(request.name)
+        caller, why, name = current_caller(), _parse_why(request), parse_name(request.name)
         self._registry.require_open()
         response = pb.SecureUserResponse()
 
@@ -623,7 +625,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         self, request: pb.ListUserMandatesRequest, context: Context
     ) -> pb.ListUserMandatesResponse:
         """Return a page of any user's mandates."""
-        name = codec.parse_name(request.user)
+        name = parse_name(request.user)
         query = checkout_pb2.ListMandatesRequest(page_size=request.page_size, page_token=request.page_token)
         await self._query(partial(_load_user, name))
         page = await self._engine.read(partial(list_mandates, query, name, BY_OPERATOR))
@@ -633,8 +635,8 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         self, request: pb.RevokeUserMandateRequest, context: Context
     ) -> pb.RevokeUserMandateResponse:
         """Revoke a mandate of any user."""
-        why = codec.parse_actor(actor_of(current_caller(), request.actor)), codec.parse_reason(request.reason)
-        mandate, name = parse_mandate_id(request.mandate_id), codec.parse_name(request.user)
+        why = parse_actor(actor_of(current_caller(), request.actor)), parse_reason(request.reason)
+        mandate, name = parse_mandate_id(request.mandate_id), parse_name(request.user)
         granted = await self._query(partial(find_grant, mandate, name))
         return pb.RevokeUserMandateResponse(mandate=await self._revoker.revoke_mandate(granted, why))
 
@@ -667,7 +669,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
     async def _list_named(self, request: pb.ListUsersRequest) -> pb.ListUsersResponse:
         check_field("names", len(request.names) <= USERS_PAGE, f"must contain at most {USERS_PAGE} names")
         check_field("names", len(request.ListFields()) == 1, "cannot be combined with another field")
-        names = set(map(codec.parse_name, request.names))
+        names = set(map(parse_name, request.names))
 
         async def read(state: GatewayState) -> list[pb.User]:
             users = await state.store.registry.load_users(names)
@@ -681,9 +683,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             "candidates", len(request.candidates) <= USERS_PAGE, f"must contain at most {USERS_PAGE} users"
         )
         candidates = {
-            (codec.parse_name(each.name), each.password_digest)
-            for each in request.candidates
-            if each.password_digest
+            (parse_name(each.name), each.password_digest) for each in request.candidates if each.password_digest
         }
         if current_caller().identity.is_console:  # A start checks for demo passwords before it opens the registry.
             self._registry.require_open()
@@ -749,7 +749,7 @@ async def _load_user(name: str, state: GatewayState) -> User:
 
 def _parse_why(request: KeyedRequest) -> tuple[str, str]:
     """Return the actor and the reason."""
-    return codec.parse_actor(actor_of(current_caller(), request.actor)), codec.parse_reason(request.reason)
+    return parse_actor(actor_of(current_caller(), request.actor)), parse_reason(request.reason)
 
 
 async def _claim(state: GatewayState, digest: str, *, is_first: bool) -> None:

@@ -12,6 +12,7 @@ from nodes.core.roles import Role
 from nodes.core.users.registry import Fingerprint, Task, User
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import check_field, parse_name
 from nodes.gateway.registry.idempotency import KeyedRequest, KeyUse, check_key
 from nodes.gateway.services.funding.attempts import Series, load_outcomes, load_series
 from nodes.gateway.services.users import codec
@@ -90,7 +91,7 @@ async def require_owed(user: User, paid_minor: int, state: GatewayState) -> None
 
 async def load_subject(request: KeyedRequest, state: GatewayState) -> tuple[User, KeyUse]:
     """Return the user of a task, and the use of its key. Raises `RpcError` if an unfinished task cannot go on."""
-    name, use = codec.parse_name(request.name), await check_key(request, state)
+    name, use = parse_name(request.name), await check_key(request, state)
     if (user := (await state.store.registry.load_users([name])).get(name)) is None:
         raise NotFound(f"there is no user {name}")
     if not use.earlier:
@@ -104,7 +105,7 @@ async def check_balances(request: pb.OffboardUserRequest, engine: PaymentEngine)
     user, use = await engine.query(partial(load_subject, request))
     assert use.fingerprint is not None
     banks = [account.bank for account in user.accounts if engine.banks.is_allowed(account.bank)]
-    codec.check_field("balances", amounts.keys() <= {*banks}, f"must be at the banks of {user.name}")
+    check_field("balances", amounts.keys() <= {*banks}, f"must be at the banks of {user.name}")
     row_ids = {bank: withdrawal_row_id(use.fingerprint, f"{user.name}@{bank}") for bank in banks}
     outcomes = await engine.query(lambda state: load_outcomes(state.store, row_ids.values()))
     for bank, row_id in row_ids.items():
@@ -151,7 +152,7 @@ async def _find_obstacle(engine: PaymentEngine, name: str, bank: str, amount_min
 async def list_task_steps(request: KeyedRequest, state: GatewayState) -> list[ProposalStep]:
     """Return the steps of a request, or none if the request is not a task."""
     try:
-        name, use = codec.parse_name(request.name), await check_key(request, state)
+        name, use = parse_name(request.name), await check_key(request, state)
     except FailedPrecondition:  # Another request has taken the key, so this one can never run.
         return []
     if not (use.fingerprint and use.fingerprint.task):

@@ -31,6 +31,7 @@ from nodes.core.users.registry import User
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import parse_name
 from nodes.gateway.registry.idempotency import KeyUse
 from nodes.gateway.services.credentials.activation import invite
 from nodes.gateway.services.funding.funder import Funder
@@ -92,7 +93,7 @@ class UserTasks:
 
     async def deposit_float(self, request: pb.AddUserRequest, why: tuple[str, str]) -> None:
         """Wait until a new cashier's account is open, and order the deposit. A decline raises nothing."""
-        name, bank = codec.parse_name(request.name), request.accounts[0].bank
+        name, bank = parse_name(request.name), request.accounts[0].bank
         try:
             async with asyncio.timeout(deadlines.call_s):
                 while await self._engine.query(lambda state: state.store.registry.load_pending([name])):  # noqa: ASYNC110

@@ -7,7 +7,7 @@ from interbank.v1 import admin_pb2 as pb
 from nodes.core.users import user_plan
 from nodes.core.users.display_names import has_left
 from nodes.core.users.registry import DeclaredUser, RegistryError, User, describe_change, digest_password, remove
-from nodes.gateway.services.users.codec import parse_actor
+from nodes.gateway.fields import parse_actor
 from nodes.storage.registry_tables import RegistryReader
 
 

@@ -1,6 +1,7 @@
 """The screens for a customer's mandates, and for a merchant's payment requests and charges.
 
-As in `nodes.web.customers.wallet.account`, each form contains its idempotency key, so it is safe to submit it again.
+As in `nodes.web.customers.wallet.account`, each form contains its idempotency key, so it is safe to submit it
+again.
 """
 
 from contextlib import suppress

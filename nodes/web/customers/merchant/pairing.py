@@ -1,4 +1,4 @@
-"""The screen on which a stall's owner pairs and unpairs tills. `nodes.web.customers.merchant.till` serves the tills."""
+"""The screen on which a stall's owner pairs and unpairs tills. The module `till` serves the tills."""
 
 from typing import Annotated
 

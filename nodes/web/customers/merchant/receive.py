@@ -1,6 +1,7 @@
 """A user's Receive screen, the list of the payments that arrive, and each account's printable QR code.
 
-For a merchant, the Receive screen is the sale screen (`nodes.web.customers.merchant.sale`). For others, it is the list.
+For a merchant, the Receive screen is the sale screen (`nodes.web.customers.merchant.sale`). For others, it is the
+list.
 """
 
 from contextlib import suppress

@@ -3,8 +3,8 @@
 `nodes.web.customers.payer.approval_states` has the table of its states, and says in which of them money moves.
 
 For a request, pressing the button does not call the gateway. It stores an attempt with a new idempotency key in a
-cookie (`nodes.web.customers.payer.attempts`), and redirects back to the page. The page then sends that attempt to the
-gateway until it has an outcome. A reload, the back button and a second tab therefore all continue the same
+cookie (`nodes.web.customers.payer.attempts`), and redirects back to the page. The page then sends that attempt to
+the gateway until it has an outcome. A reload, the back button and a second tab therefore all continue the same
 attempt. The gateway guarantees that at most one approval of a request commits, without relying on this module.
 
 If the payer has a passkey, the button does call the gateway, because a passkey confirmation is valid for only one

@@ -1,0 +1,1 @@
+"""A member's own screens: the `account`, one `payment`, `top_up`, `security` and `passkeys`."""

@@ -1,0 +1,1 @@
+"""The treasurer's screens: `accounts`, `payments`, `reversals`, `top_ups`, `settlement` and `payouts`."""

@@ -1,0 +1,1 @@
+"""The screens on which staff check each other: `proposals` and the `audit_log`."""

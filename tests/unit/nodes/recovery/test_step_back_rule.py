@@ -562,7 +562,7 @@ async def start_again(campus):
 
 
 def test_the_histories_change_every_field_of_a_user_that_allows_something(site, monkeypatch):
-    """For a new field, decide how it goes back in `nodes.core.history.step_back`, and add a change and a right for it."""
+    """For a new field, decide how it goes back in `step_back`, and add a change and a right for it."""
     campus, changed = Campus(site, Random(0), monkeypatch), set()
     for step in (begin, *CHANGES, *CHANGES):
         before = {user.name: user for user in campus.users}

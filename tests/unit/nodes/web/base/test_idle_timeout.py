@@ -50,7 +50,7 @@ def start_replica(tmp_path, clock):
     def start(cookies=None, timeout_s=TIMEOUT_S):
         sessions._sessions.clear()
         console = Console(console_options(f"--idle-timeout={timeout_s}s"), server, LoginStub())
-        app = create_app(console, asyncio.Event(), [Screens(CUSTOMER_SCREENS.package, [router]), CUSTOMER_SCREENS])
+        app = create_app(console, asyncio.Event(), [Screens([], [router]), CUSTOMER_SCREENS])
         return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost", cookies=cookies)
 
     return start

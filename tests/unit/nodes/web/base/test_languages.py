@@ -63,7 +63,7 @@ def config():
 @pytest.fixture
 def browser(tmp_path, config):
     server = SimpleNamespace(tls=Authority(tmp_path).tls(PeerKind.CLIENT, "console"))
-    screens = [Screens(CUSTOMER_SCREENS.package, [router]), CUSTOMER_SCREENS]
+    screens = [Screens([], [router]), CUSTOMER_SCREENS]
     app = create_app(Console(config, server, LoginStub()), asyncio.Event(), screens)
     transport = httpx.ASGITransport(app, raise_app_exceptions=False)
     headers = {"accept": "text/html", "accept-language": "de-DE,de;q=0.9"}

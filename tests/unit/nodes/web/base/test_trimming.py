@@ -18,7 +18,7 @@ async def echo(request: Request):
 
 
 async def receive(fields):
-    transport = httpx.ASGITransport(create_app(None, None, [Screens("nodes.web.customers", [router])]))
+    transport = httpx.ASGITransport(create_app(None, None, [Screens([], [router])]))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
         query, form = (await client.post("/", params=fields, data=fields)).json()
     assert query == form
@@ -32,6 +32,6 @@ async def test_only_the_ends_of_a_field_are_trimmed(padding):
 
 
 async def test_no_password_field_of_any_page_is_trimmed():
-    pages = "".join(template.read_text() for template in files("nodes.web").glob("*/templates/*.j2"))
+    pages = "".join(template.read_text() for template in files("nodes.web").glob("**/*.j2"))
     names = set(re.findall(r'<input(?=[^>]*type="password")[^>]* name="(\w+)"', pages))
     assert set(await receive(dict.fromkeys(names, " two words "))) == {" two words "}

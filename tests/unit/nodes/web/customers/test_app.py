@@ -9,8 +9,8 @@ from nodes.web.customers.app import CUSTOMER_SCREENS, create_app
 
 
 def find_in_package(pattern):
-    package = files("nodes.web.customers")
-    sources = [*package.glob("*.py"), *package.glob("templates/*")]
+    packages = files("nodes.web.base"), files("nodes.web.customers")
+    sources = [source for package in packages for name in ("*.py", "*.j2") for source in package.rglob(name)]
     return {match for source in sources for match in re.findall(pattern, source.read_text())}
 
 

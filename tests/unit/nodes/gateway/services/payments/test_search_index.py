@@ -22,13 +22,13 @@ from nodes.core.models import BY_OPERATOR, Kind, Outcome
 from nodes.gateway.services.checkout import service as checkout
 from nodes.gateway.services.events import service as feed
 from nodes.gateway.services.payments import history, sale_search
-from nodes.gateway.services.payments.codec import timestamp_to_proto
 from nodes.gateway.services.payments.search import search_payments
 from nodes.gateway.services.payments.views import describe_payments, describe_requests
 from nodes.gateway.services.tills import takings as sales
 from nodes.storage import STORE_FAILURES, database_at
 from nodes.storage.errors import CorruptDatabase
 from nodes.storage.search import reader, tree
+from nodes.wire.codec import timestamp_to_proto
 from tests.support.databases import alter
 from tests.support.decision_logs import SHOP, START_US, random_log
 from tests.support.stored_records import commit_gateway

@@ -1,11 +1,8 @@
-"""Validates operators' requests about accounts, settlement windows and in-doubt attempts."""
+"""Validates the transactions that an operator orders, whether singly or as the rows of a batch."""
 
 from interbank.money import EXPONENTS, fold_currency
-from interbank.names import USER_NAME_RULE, is_payment_id, is_user_name, split_account
-from interbank.sanitize import validate_memo
-from interbank.v1 import account_pb2, settlement_pb2
-from nodes.core.closed_loop.batches import is_derived_id
-from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
+from interbank.names import USER_NAME_RULE, is_user_name, split_account
+from interbank.v1 import account_pb2
 from nodes.core.kinds import FROM_BANK, FUNDING, STATUS_CHANGES
 from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Transaction
 from nodes.core.validation import ValidationError, validate_follow_on
@@ -53,39 +50,3 @@ def parse_order(
     except ValidationError as error:
         raise invalid_fields(*error.violations) from error
     return payment_id_from_request(request.payment_id)
-
-
-def validate_settlement(request: settlement_pb2.SettleWindowRequest) -> None:
-    """Raise `InvalidArgument` unless the number, the actor and the reference are well formed."""
-    validate_number_and_actor(request)
-    try:
-        validate_memo(request.reference)
-    except ValueError as error:
-        raise invalid_fields(("reference", str(error))) from error
-    if not request.reference.strip():
-        raise invalid_fields(("reference", "must identify the transfers that the banks have made"))
-
-
-def validate_number_and_actor(
-    request: settlement_pb2.CloseWindowRequest | settlement_pb2.SettleWindowRequest,
-) -> None:
-    """Raise `InvalidArgument` unless the window's number and the actor are well formed."""
-    if not request.number:
-        raise invalid_fields(("number", "must be the number of a window"))
-    if not is_user_name(request.actor):
-        raise invalid_fields(("actor", "must be a user name"))
-
-
-def validate_justification(reason: str) -> None:
-    """Raise `InvalidArgument` unless ``reason`` is a valid reason for an action on an in-doubt attempt."""
-    if not is_valid_justification(reason):
-        raise invalid_fields(("reason", f"must be one line of 1 to {JUSTIFICATION_MAX} characters"))
-
-
-def refuse_derived_id(request: account_pb2.ChangeAccountRequest | account_pb2.ReversePaymentRequest) -> None:
-    """Raise `InvalidArgument` if a single change would use an ID that the gateway derives for a row or a task.
-
-    The decision under such an ID says that the row is done, and an approver does not see the ID.
-    """
-    if is_payment_id(request.payment_id) and is_derived_id(request.payment_id):
-        raise invalid_fields(("payment_id", "must not be a version 8 UUID, which is reserved for batches"))

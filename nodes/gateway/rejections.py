@@ -1,0 +1,55 @@
+"""The errors with which the gateway answers a transaction that the coordinator did not start."""
+
+from interbank.errors import DIFFERS, RETRY_ADVICE
+from nodes.core.coordinator import (
+    Answer,
+    BankUnavailable,
+    BankUnknown,
+    DiskFull,
+    IdempotencyConflict,
+    Overloaded,
+    RecordConflict,
+    WrongClock,
+)
+from nodes.rpc.errors import (
+    RETRY_AFTER_S,
+    DataLoss,
+    NotFound,
+    ResourceExhausted,
+    RpcError,
+    Unavailable,
+    idempotency_conflict,
+)
+
+
+def rejection_error(answer: Answer) -> RpcError:  # noqa: PLR0911 - one for each answer
+    """Return the error for a transaction that the coordinator did not start."""
+    match answer:
+        case IdempotencyConflict(field):
+            advice = (
+                "use a separate key for a payment request, for its capture and for each refund"
+                if field == "kind"
+                else "look up that payment before you pay again with a new key"
+            )
+            message = f"this is already the idempotency key of another payment: {field}{DIFFERS}; {advice}"
+            return idempotency_conflict(field, message)
+        case BankUnknown(bank, field):
+            message = f"there is no bank {bank[:40]!r}"
+            return NotFound(message, [(field, message)])
+        case BankUnavailable(bank):
+            message = f"{bank} is unavailable{RETRY_ADVICE}"
+            return Unavailable(message, retry_after_s=RETRY_AFTER_S)
+        case DiskFull(node):
+            message = f"{node} is short of disk space{RETRY_ADVICE}"
+            return Unavailable(message, retry_after_s=RETRY_AFTER_S)
+        case WrongClock(node):
+            message = f"the clock of {node} is not trusted{RETRY_ADVICE}"
+            return Unavailable(message, retry_after_s=RETRY_AFTER_S)
+        case Overloaded():
+            message = "too many payments are in flight; retry later with the same payment ID"
+            return ResourceExhausted(message, retry_after_s=RETRY_AFTER_S)
+        case RecordConflict(bank):
+            holder = bank or "a bank"
+            return DataLoss(f"{holder}'s record of this payment contradicts the gateway's; contact the operator")
+        case _:
+            raise AssertionError(f"{answer} is not a rejection")
