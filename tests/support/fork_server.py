@@ -149,7 +149,7 @@ def _serve(listener_fd: int) -> None:
     with quick_imports():
         for name in _PRELOADED_PACKAGES:
             package = import_module(f"orchestrator.{name}")
-            for module in pkgutil.iter_modules(package.__path__, f"{package.__name__}."):
+            for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
                 import_module(module.name)
     server.serve_forever(poll_interval=0.2)
 
