@@ -43,7 +43,7 @@ from nodes.core.history.records import (
 from nodes.core.models import Decision
 from nodes.core.process_names import GATEWAY
 from nodes.storage.copy import copy_node
-from nodes.storage.errors import DAMAGE_REMEDY, DamagedPage, NotInChain
+from nodes.storage.errors import CorruptDatabase, DamagedPage, NotInChain
 from nodes.storage.interface import Database
 from nodes.storage.summaries import TurnoverKey, page_summaries
 
@@ -169,7 +169,7 @@ async def download_ledger(client: NodeClient, bank: str, target: Database) -> No
     except (ClientError, NotInChain):
         raise
     except Exception as error:  # Each kind of store rejects forged records in its own ways.
-        cause = str(error).removesuffix(f"; {DAMAGE_REMEDY}")
+        cause = error.problem if isinstance(error, CorruptDatabase) else error
         raise Internal(escape_unprintable(f"the ledger of {bank} cannot be copied: {cause}")) from error
 
 

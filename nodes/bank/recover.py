@@ -33,7 +33,7 @@ from nodes.core.models import Outcome
 from nodes.core.process_names import GATEWAY
 from nodes.storage import Grouping, SqliteDatabase
 from nodes.storage.copy import clone_node
-from nodes.storage.errors import DAMAGE_REMEDY, CorruptDatabase, DatabaseInUse
+from nodes.storage.errors import CorruptDatabase, DatabaseInUse
 from nodes.storage.interface import BankStore, Database
 
 
@@ -154,8 +154,8 @@ def _count_entries(copy: Database, bank: str, has_own_ledger: bool) -> int:
                     raise ConfigError(f"{copy} contains the other kind of ledger: {remedy} the option --ledger")
                 return records.count
     except CorruptDatabase as error:
-        damage = str(error)
-    echo(f"skipping {copy}: {damage.removesuffix(f'; {DAMAGE_REMEDY}')}")
+        damage = error.problem
+    echo(f"skipping {copy}: {damage}")
     return 0
 
 

@@ -24,7 +24,7 @@ from nodes.recovery.copies import EMPTY, OWN, UnusableBackup, read_checkpoint
 from nodes.recovery.manifest import Backup
 from nodes.recovery.replay import Heads, TrustedLog, examine_logs
 from nodes.storage.commit_log import LogFault
-from nodes.storage.errors import DAMAGE_REMEDY, CorruptDatabase
+from nodes.storage.errors import CorruptDatabase
 from nodes.storage.interface import Database, GatewayStore
 
 
@@ -54,8 +54,7 @@ class Step(Struct):
 
     def describe(self, name: str) -> str:
         """Return the line of the plan for the database ``name``."""
-        detail = self.detail.removesuffix(f"; {DAMAGE_REMEDY}")  # The operator is already following that advice.
-        found = f"{name}: {self.state} ({detail})" if detail else f"{name}: {self.state}"
+        found = f"{name}: {self.state} ({self.detail})" if self.detail else f"{name}: {self.state}"
         if not self.source:
             return found
         copies = {OWN: "its own copy", EMPTY: "an empty database"}
@@ -99,7 +98,7 @@ async def find_loss(node: str, database: Database) -> Step | None:
         store = await (database.open_gateway() if node == GATEWAY else database.open_bank(node))
         await store.close()
     except CorruptDatabase as error:
-        return Step(State.DAMAGED, str(error))
+        return Step(State.DAMAGED, error.problem)  # The operator is already following the remedy.
     return None
 
 

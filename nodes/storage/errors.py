@@ -27,14 +27,18 @@ class SchemaVersionError(DatabaseError):
 
 
 class CorruptDatabase(DatabaseError, RecoveryNeeded):
-    """The database exists, but its contents cannot be trusted."""
+    """The database exists, but its contents cannot be trusted. ``problem`` is the message without the remedy."""
+
+    def __init__(self, problem: str, remedy: str = "") -> None:
+        super().__init__(f"{problem}; {remedy}" if remedy else problem)
+        self.problem, self.remedy = problem, remedy
 
 
 class DamagedPage(CorruptDatabase):
     """The bytes on the disk are not those that were written."""
 
     def __init__(self, database: object, damage: object) -> None:
-        super().__init__(f"{database} is corrupt: {damage}; {DAMAGE_REMEDY}")
+        super().__init__(f"{database} is corrupt: {damage}", DAMAGE_REMEDY)
         self.database, self.damage = database, damage
 
 
@@ -42,13 +46,9 @@ class TamperDetected(CorruptDatabase):
     """Something other than the node has modified the database."""
 
     def __init__(self, database: object, errors: Sequence[str]) -> None:
-        more = (
-            (f" (and {len(errors) - 1} more; `cluster audit --files` lists them all)") if len(errors) > 1 else ""
-        )
-        super().__init__(
-            f"{database} was changed by something other than its node, so the node refuses to use it:"
-            f" {errors[0]}{more}; {DAMAGE_REMEDY}"
-        )
+        more = f" (and {len(errors) - 1} more; `cluster audit --files` lists them all)" if len(errors) > 1 else ""
+        problem = f"{database} was changed by something other than its node, so the node refuses to use it"
+        super().__init__(f"{problem}: {errors[0]}{more}", DAMAGE_REMEDY)
 
 
 class NotInChain(DatabaseError):

@@ -214,8 +214,8 @@ class Connection:
         """Return the exception that reports why the connection has ended."""
         if self.sqlstate in _DAMAGE:
             return DamagedPage(self.location, f"{self.failure} (if that page is in an index, REINDEX repairs it)")
-        kind = DatabaseError if self.sqlstate.startswith(_PERMANENT_CLASSES) else DatabaseUnavailable
-        kind = CorruptDatabase if self.sqlstate == _MISSING_TABLE else kind
+        usual = DatabaseError if self.sqlstate.startswith(_PERMANENT_CLASSES) else DatabaseUnavailable
+        kind = CorruptDatabase if self.sqlstate == _MISSING_TABLE else usual
         remedy = _PRIVILEGE_REMEDY if self.sqlstate == "42501" else ""
         error = (self.error_type or kind)(f"{self.location}: {self.failure}{remedy}")
         error.is_refusal = bool(self.sqlstate) and not self.sqlstate.startswith(_DISCONNECTION_CLASSES)

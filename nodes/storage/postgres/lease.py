@@ -163,4 +163,4 @@ async def read_lease(connection: Connection) -> Lease:
     """Return the lease. Raises `CorruptDatabase` if its row is missing."""
     if rows := await connection.execute("SELECT holder, address, renewals FROM lease"):
         return Lease(*rows[0])
-    raise CorruptDatabase(f"the lease of {connection.location} was deleted: {DAMAGE_REMEDY}")
+    raise CorruptDatabase(f"the lease of {connection.location} was deleted", DAMAGE_REMEDY)

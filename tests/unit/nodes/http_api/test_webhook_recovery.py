@@ -18,10 +18,12 @@ from nodes.http_api.schemas import event_to_json
 from nodes.http_api.webhook_client import Reply
 from nodes.http_api.webhook_sender import Sender, Webhooks, new_delivery, new_secret
 from nodes.recovery.truncation import record_truncation
-from nodes.storage import database_at, sqlite
+from nodes.storage import database_at, sqlite, webhooks
 from nodes.storage.copy import clone_node
+from nodes.storage.errors import CorruptDatabase
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.gateway_tables import WEBHOOK_ENDPOINT, save_endpoints
+from nodes.storage.interface import Executor
 from nodes.storage.sqlite.database import configure
 from nodes.storage.webhooks import WebhookStore, has_old_endpoints, import_old_endpoints
 from tests.support.gateway.administered import Administered
@@ -275,3 +277,10 @@ async def test_an_interrupted_import_is_repeated_and_replaces_the_endpoints_of_a
     assert await site.listed(file) == ["we_2", "we_3"]
     assert not has_old_endpoints(file)
     assert not has_old_endpoints(file.with_name("missing.db"))
+
+
+async def test_damage_to_the_database_of_the_api_has_a_remedy_of_its_own():
+    store = WebhookStore(Mock(Executor, run=AsyncMock(side_effect=CorruptDatabase("any problem", "any remedy"))))
+    with pytest.raises(CorruptDatabase) as raised:
+        await store.position("")
+    assert store.error == str(raised.value) == f"any problem; {webhooks._REMEDY}"

@@ -18,7 +18,7 @@ from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.batch import Begin, GatewayState, Voted
 from nodes.storage import database_at
 from nodes.storage.copy import current_totals
-from nodes.storage.errors import DatabaseError
+from nodes.storage.errors import DAMAGE_REMEDY, DatabaseError
 from nodes.wire.codec import head_to_proto, key_to_proto
 from tests.support import stored_records
 from tests.support.databases import alter, flip_bit, rehash_chain
@@ -508,6 +508,7 @@ def test_an_altered_opening_balance_in_the_registry_does_not_reach_a_ledger(clus
     plan = []
     assert_refused(cluster, "--backup", opening=dict.fromkeys(OPENING, 9000), announce=plan.append)
     assert any(line.startswith("gateway: damaged") and "were altered" in line for line in plan)
+    assert not any(DAMAGE_REMEDY in line for line in plan), "the operator is already following that advice"
 
 
 def test_no_ledger_can_be_rebuilt_without_the_gateways_database_and_log(cluster):
