@@ -76,12 +76,13 @@ class AttemptState(IntEnum):
 class InDoubtStatus(Record, frozen=True):
     """What the gateway knows about an in-doubt attempt.
 
-    ``commit`` is None if the gateway cannot tell the bank an outcome.
+    ``commit`` is None if the gateway cannot tell the bank an outcome. ``hint`` is advice for the command line.
     """
 
     commit: bool | None
     is_in_flight: bool
     explanation: str
+    hint: str = ""
 
 
 def is_valid_justification(reason: str) -> bool:
@@ -105,8 +106,8 @@ def in_doubt_status(
     if is_in_flight and epoch >= gateway_epoch:
         return InDoubtStatus(None, True, "in flight")
     if epoch > gateway_epoch:
-        explanation = f"the gateway has not reached epoch {epoch}, so its database is stale; {RESOLVE_HINT}"
-        return InDoubtStatus(None, False, explanation)
+        explanation = f"the gateway has not reached epoch {epoch}, so its database is stale"
+        return InDoubtStatus(None, False, explanation, RESOLVE_HINT)
     return InDoubtStatus(False, False, f"aborted: epoch {epoch} ended without a decision on it")
 
 

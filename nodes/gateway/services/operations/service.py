@@ -313,7 +313,10 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
     ) -> pb.GetInDoubtStatusResponse:
         """Explain how the gateway would respond to an inquiry about each attempt."""
         statuses = await self._statuses(keys_from_request(request.transactions))
-        return pb.GetInDoubtStatusResponse(statuses=[each.explanation for each in statuses])
+        texts = [
+            f"{status.explanation}; {status.hint}" if status.hint else status.explanation for status in statuses
+        ]
+        return pb.GetInDoubtStatusResponse(statuses=texts)
 
     async def CollectInDoubt(
         self, request: pb.CollectInDoubtRequest, context: Context

@@ -19,7 +19,6 @@ from interbank.deadlines import deadlines
 from interbank.names import format_transaction_id
 from interbank.v1 import bank_pb2
 from interbank.v1 import operator_pb2 as pb
-from nodes.core.heuristic import RESOLVE_HINT
 from nodes.core.ledger import counterparty_bank
 from nodes.core.models import Kind
 from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
@@ -40,7 +39,6 @@ class _Row(NamedTuple):
     since: datetime
     debit: str
     credit: str
-    status: str
 
     @property
     def title(self) -> str:
@@ -70,7 +68,6 @@ def _to_row(listed: pb.InDoubtTransaction) -> _Row:
         since=datetime.fromtimestamp(hold.at_us / 1_000_000, UTC),
         debit=describe(hold.debit_account),
         credit=describe(hold.credit_account),
-        status=listed.status.removesuffix(f"; {RESOLVE_HINT}"),
     )
 
 

@@ -29,7 +29,7 @@ STATUSES = [
     ("in flight", {"is_in_flight": True}, 5, InDoubtStatus(None, True, "in flight")),
     ("an older attempt of what is in flight", {"is_in_flight": True}, 4, InDoubtStatus(False, False, "aborted: epoch 4 ended without a decision on it")),
     ("nothing on record", {}, 5, InDoubtStatus(False, False, "aborted: epoch 5 ended without a decision on it")),
-    ("of a future epoch", {}, 9, InDoubtStatus(None, False, f"the gateway has not reached epoch 9, so its database is stale; {RESOLVE_HINT}")),
+    ("of a future epoch", {}, 9, InDoubtStatus(None, False, "the gateway has not reached epoch 9, so its database is stale", RESOLVE_HINT)),
     ("of a future epoch, its payment in flight", {"is_in_flight": True}, 9, InDoubtStatus(None, True, "in flight")),
     ("resolved as commit", {"resolved": True}, 9, InDoubtStatus(True, False, "resolved by an operator: commit")),
     ("resolved as abort", {"resolved": False}, 9, InDoubtStatus(False, False, "resolved by an operator: abort")),

@@ -10,7 +10,7 @@ from interbank.names import format_transaction_id
 from interbank.v1 import bank_pb2, payment_pb2
 from interbank.v1 import operator_pb2 as pb
 from nodes.core.coordinator import Request
-from nodes.core.heuristic import AttemptState
+from nodes.core.heuristic import RESOLVE_HINT, AttemptState
 from nodes.core.models import LOST_MEMO, UNKNOWN_USER, AttemptKey, Reason, Transaction, Vote, VoteKind
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.operations.service import OperatorService
@@ -213,6 +213,8 @@ async def test_the_holds_of_all_banks_are_listed_oldest_first_and_only_stuck_one
         (stuck, True),
     ]
     assert (found.total, found.unavailable_banks) == (3, ["ICICI"])
+    asked = await service.GetInDoubtStatus(pb.GetInDoubtStatusRequest(transactions=[stuck.key]), None)
+    assert asked.statuses == [f"{found.transactions[2].status}; {RESOLVE_HINT}"], "only a command needs the hint"
     found = await service.CollectInDoubt(
         pb.CollectInDoubtRequest(payment_id=format_transaction_id(*PAYMENT.key)), None
     )
