@@ -9,6 +9,7 @@ Credit a transfer only if its reference names exactly one account.
 """
 
 import re
+from datetime import UTC, datetime
 from hashlib import sha256
 
 from stdnum import iso11649
@@ -19,7 +20,7 @@ HOLDER_MAX = 70
 TEXT_MAX = 500
 """The most characters in the operator's explanation of how to top up."""
 MEMO = "Bank transfer of {}"
-"""The memo of a transfer's deposit, with the booking date. The wallet recognizes it, and translates it."""
+"""The memo of a transfer's deposit. It is a stored format, which `read_booking_day` parses, so never reword it."""
 
 _DIGITS = 12
 _SEPARATORS = re.compile(r"[\s.\-\u2010-\u2015]+")
@@ -65,3 +66,11 @@ def normalize_line(text: str, length_max: int) -> str:
     if len(line) > length_max or not line.isprintable():
         raise ValueError(f"must have at most {length_max} characters, all of which are visible")
     return line
+
+
+def read_booking_day(memo: str) -> datetime | None:
+    """Return the booking day of a bank transfer, which its deposit stores only in the memo, or else None."""
+    try:
+        return datetime.strptime(memo, MEMO.format("%Y-%m-%d")).replace(tzinfo=UTC)
+    except ValueError:
+        return None

@@ -3,8 +3,7 @@
 English pages use the same formats as the CLI and the shell. Other languages use the formats of the Unicode CLDR.
 """
 
-from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import datetime
 from decimal import Decimal
 
 from babel import dates, numbers
@@ -49,11 +48,8 @@ def describe_kind(kind: str) -> str:
 
 def describe_memo(payment: PaymentView) -> str:
     """Return a transaction's memo, which is translated if the gateway has written it for a bank transfer."""
-    prefix = top_up.MEMO.format("")
-    if payment.kind == "deposit" and payment.memo.startswith(prefix):
-        with suppress(ValueError):
-            day = datetime.strptime(payment.memo.removeprefix(prefix), "%Y-%m-%d").replace(tzinfo=UTC)
-            return _("Bank transfer of %(date)s") % {"date": format_time(day, "%Y-%m-%d")}
+    if payment.kind == "deposit" and (day := top_up.read_booking_day(payment.memo)):
+        return _("Bank transfer of %(date)s") % {"date": format_time(day, "%Y-%m-%d")}
     return payment.memo
 
 

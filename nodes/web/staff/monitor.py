@@ -83,6 +83,7 @@ class ObservedFault:
     nodes: set[str]
     started_at: float
     ended_at: float | None = None
+    is_only_unresponsive: bool = False
 
 
 class History:
@@ -139,12 +140,14 @@ class History:
             name, is_paused = node.name, node.is_paused
             is_recovering = name in self._active and not node.is_ready
             if is_paused or is_recovering or (name in self._have_served and not node.is_responding):
-                state = "paused" if is_paused else "unresponsive" if node.state == "RUNNING" else "down"
-                current[name] = ObservedFault(f"{name} {state}", {node.node}, now)
+                is_unresponsive = node.state == "RUNNING" and not is_paused
+                state = "paused" if is_paused else "unresponsive" if is_unresponsive else "down"
+                current[name] = ObservedFault(f"{name} {state}", {node.node}, now, None, is_unresponsive)
             elif node.is_ready:
                 self._have_served.add(name)
             if name in self._active and node.state in ("BACKOFF", "STARTING"):
                 self._active[name].label = f"{name} down"  # it may have been paused first
+                self._active[name].is_only_unresponsive = False
             for each in node.faults:
                 ends = {each["source"], each["target"]} - {GATEWAY}
                 current[each["id"]] = ObservedFault(each["text"], ends, now)

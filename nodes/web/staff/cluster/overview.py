@@ -127,7 +127,7 @@ def _list_affected(console: StaffConsole, now: float) -> list[tuple[DemoPayment,
     The result is ordered by fault, newest first, and then by payment, oldest first.
     """
     # A busy machine misses many health checks, which would displace a kill. A node that hangs is soon down.
-    faults = [each for each in console.monitor.faults if not each.label.endswith("unresponsive")][-_AFFECTED_MAX:]
+    faults = [each for each in console.monitor.faults if not each.is_only_unresponsive][-_AFFECTED_MAX:]
     affected = []
     for payment in (*console.load.delayed, *console.load.waiting):
         for fault in faults:

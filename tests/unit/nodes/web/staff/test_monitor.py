@@ -64,6 +64,13 @@ def test_a_pause_a_kill_and_the_restart_are_one_fault_and_the_first_start_is_non
     assert list(history.faults) == [ObservedFault("SBI down", {"SBI"}, 2, 5)]
 
 
+@pytest.mark.parametrize(("state", "is_only_unresponsive"), [("RUNNING", True), ("BACKOFF", False)])
+def test_a_missed_health_check_is_a_lesser_fault_until_the_process_is_down(state, is_only_unresponsive):
+    banks = process("SBI"), process("SBI", is_ready=False, is_responding=False), process("SBI", state)
+    [fault] = observe(*([gateway(now), bank] for now, bank in enumerate(banks))).faults
+    assert fault.is_only_unresponsive is is_only_unresponsive
+
+
 @pytest.mark.parametrize(
     ("reports", "verdict"),
     [

@@ -11,7 +11,13 @@ from nodes.web.staff.monitor import ObservedFault
 def test_missed_health_checks_do_not_displace_the_payments_that_a_kill_has_delayed():
     request = PayRequest(payer_account="alice@ICICI", payee_account="bob@HDFC")
     kill = ObservedFault("ICICI down", {"ICICI"}, 0, 1)
-    faults = [kill, *(ObservedFault("gateway unresponsive", {"gateway"}, at, at + 1) for at in range(2, 20, 2))]
+    faults = [
+        kill,
+        *(
+            ObservedFault("any label", {"gateway"}, at, at + 1, is_only_unresponsive=True)
+            for at in range(2, 20, 2)
+        ),
+    ]
     delayed = [DemoPayment(request, each.started_at, each.ended_at) for each in faults]
     console = SimpleNamespace(
         monitor=SimpleNamespace(faults=faults),
