@@ -7,7 +7,7 @@ from typing import NamedTuple
 from nodes.control.client import Nodes, all_ready, is_leader
 from nodes.control.node_status import Counters, NodeStatus, OwnLedgerCounters
 from nodes.core.process_names import GATEWAY, WEB
-from nodes.telemetry.warning_codes import NodeWarning, WarningCode
+from nodes.telemetry.warning_codes import DiskUse, NodeWarning, WarningCode
 
 NOT_SERVING, IN_DOUBT, UNBALANCED = "not_serving", "in_doubt_too_long", "ledgers_unbalanced"
 """The codes of the problems that the status shows in its table and summary, instead of as warnings."""
@@ -19,10 +19,7 @@ _CONNECTING_S = 0.5
 """A bank counts a stream as open somewhat earlier than the gateway."""
 RENEWAL_OVERDUE_DAYS = 28
 """If a certificate has only this many days left, its renewal has been failing for two days."""
-_PUBLIC_SUBJECTS = frozenset(
-    {"console.public_url", "console.staff_public_url", "api.public_url", "staff"}
-    | {"databases", "logs", "commit log", "backups", "off-site copy", "temporary files", "configuration"}
-)
+_PUBLIC_SUBJECTS = {"console.public_url", "console.staff_public_url", "api.public_url", "staff", *DiskUse}
 """The subjects other than banks that an alert may name. Each has its own alert, so that none hides another."""
 
 

@@ -84,6 +84,18 @@ class WarningCode(StrEnum):
         return cls("unknown")
 
 
+class DiskUse(StrEnum):
+    """What the cluster writes to a disk. It is the subject of a warning about that disk."""
+
+    DATABASES = "databases"
+    LOGS = "logs"
+    COMMIT_LOG = "commit log"
+    BACKUPS = "backups"
+    OFFSITE_COPY = "off-site copy"
+    TEMPORARY_FILES = "temporary files"
+    CONFIGURATION = "configuration"
+
+
 @dataclass(frozen=True, slots=True)
 class NodeWarning:
     """One warning. ``subject`` is the bank, client, setting or disk that it concerns, or is empty."""

@@ -9,7 +9,7 @@ OK = 0
 FAILED = 1
 USAGE = 2
 DECLINED = 3
-"""Non-interactive `cluster shell`: a payment was declined."""
+"""Non-interactive `cluster shell`: a payment was declined. The sender of alerts: a delivery has failed."""
 QUEUED = 4
 """Non-interactive `cluster shell`: a payment is waiting in the outbox."""
 ALREADY_PAID = 5

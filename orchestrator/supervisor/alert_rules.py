@@ -12,6 +12,7 @@ All times are durations, so neither a change of the clock nor a restart can begi
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import Any, NamedTuple, Self
 
 from nodes.health.status import IN_DOUBT, NOT_SERVING, UNBALANCED, Problem
 from nodes.telemetry.warning_codes import WarningCode
@@ -140,10 +141,26 @@ def describe_subject(histories: Mapping[Problem, History], told: Collection[Prob
     return "no problem is present now" if told else "all problems are resolved"
 
 
-def shorten_outbox(lines: Sequence[str], told: Collection[Problem]) -> list[str]:
+class Line(NamedTuple):
+    """One line in the outbox of a service. ``begun`` is the alert whose beginning it announces, if any."""
+
+    text: str
+    begun: Problem | None = None
+    is_notice: bool = False
+
+    @classmethod
+    def load(cls, saved: Any, told: Collection[Problem]) -> Self:
+        """Return a line of the state file. Release 3.1 saved only its text."""
+        if isinstance(saved, str):
+            begun = next((alert for alert in told if saved.endswith(describe(alert, has_ended=False))), None)
+            return cls(saved, begun, saved.endswith(PROPOSAL_NOTICE))
+        text, begun, is_notice = saved
+        return cls(text, begun and Problem(*begun), is_notice)
+
+
+def shorten_outbox(lines: Sequence[Line], told: Collection[Problem]) -> list[Line]:
     """Return the newest lines of an outbox, and before them the beginning of each older alert that continues."""
-    endings = [describe(problem, has_ended=False) for problem in told]
-    older = {ending: line for line in lines[:-_OUTBOX_LINES_MAX] for ending in endings if line.endswith(ending)}
+    older = {line.begun: line for line in lines[:-_OUTBOX_LINES_MAX] if line.begun in told}
     return [*older.values(), *lines[-_OUTBOX_LINES_MAX:]]
 
 

@@ -13,6 +13,8 @@ import signal
 import sys
 from io import StringIO
 
+from orchestrator.output.errors import DECLINED, OK
+
 _TIMEOUT_S = 45
 _HEARTBEAT_TIMEOUT_S = 15.0
 _CAUSES = {
@@ -61,7 +63,7 @@ def _send_heartbeat(url: str) -> str:
 
 
 def main() -> None:
-    """Exit with 0 after a delivery, with 1 and a line ``error: CAUSE`` after a failure, or by SIGALRM."""
+    """Exit with 0 after a delivery, with `DECLINED` after printing the cause of a failure, or by SIGALRM."""
     signal.alarm(_TIMEOUT_S)  # This also ends a process whose supervisor has been killed.
     logging.getLogger().addHandler(logging.NullHandler())
     request = json.load(sys.stdin)
@@ -72,7 +74,8 @@ def main() -> None:
             cause = _send_message(request["url"], request["title"], request["body"])
     except Exception as error:
         cause = _explain(str(error))
-    sys.exit(f"error: {cause}" if cause else 0)
+    sys.stdout.write(cause)
+    sys.exit(DECLINED if cause else OK)
 
 
 if __name__ == "__main__":

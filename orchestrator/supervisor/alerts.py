@@ -30,11 +30,13 @@ from nodes.health.status import Problem, find_problems, gateway_counters
 from nodes.telemetry.warning_codes import NodeWarning, WarningCode
 from orchestrator.config.alert_urls import AlertUrl, AlertUrls, read_alert_urls
 from orchestrator.config.paths import ClusterFolder
+from orchestrator.output.errors import DECLINED
 from orchestrator.supervisor.alert_rules import (
     PROPOSAL_NOTICE,
     START_FAILED,
     STATUS_UNKNOWN,
     History,
+    Line,
     Notices,
     describe,
     describe_subject,
@@ -71,7 +73,7 @@ class _Channel:
 
     told: list[Problem] = field(default_factory=list)
     """The alerts whose beginning has entered the outbox, and whose end has not."""
-    outbox: list[str] = field(default_factory=list)
+    outbox: list[Line] = field(default_factory=list)
     error: str = ""
     failures: int = 0
     wait_s: float = 0.0
@@ -82,8 +84,8 @@ async def deliver(url: AlertUrl, title: str = "", body: str = "") -> str:
     """Send one message or heartbeat. Return the cause of a failure, which contains no secret, or ``""``."""
     request = json.dumps({"kind": url.kind, "url": url.url, "title": title, "body": body}).encode()
     code, lines = await run_command(module_command("orchestrator.supervisor.alert_sender"), stdin=request)
-    if code == 1 and lines and lines[-1].startswith("error: "):
-        return lines[-1].removeprefix("error: ")
+    if code == DECLINED and lines:
+        return lines[-1]
     return {0: "", -signal.SIGALRM: "the service did not respond"}.get(code, "the sending process failed")
 
 
@@ -109,10 +111,10 @@ class Alerter:
         with suppress(OSError, ValueError, TypeError, KeyError):  # At worst, current alerts are sent again.
             state = json.loads(folder.alert_state.read_bytes())
             histories = {Problem(*problem): History(**history) for problem, history in state["histories"]}
-            self._channels = {
-                key: _Channel(**{**channel, "told": [Problem(*problem) for problem in channel["told"]]})
-                for key, channel in state["channels"].items()
-            }
+            for key, channel in state["channels"].items():
+                told = [Problem(*problem) for problem in channel["told"]]
+                outbox = [Line.load(line, told) for line in channel["outbox"]]
+                self._channels[key] = _Channel(**{**channel, "told": told, "outbox": outbox})
             self._histories, self._notices = histories, Notices(**state.get("notices", {}))
         self._read_urls()
 
@@ -181,8 +183,10 @@ class Alerter:
             channel.wait_s = max(0.0, channel.wait_s - elapsed_s)
         for channel in self._channels.values():
             begun, ended = find_news(self._histories, channel.told, is_failing=bool(channel.error))
-            for problem in (*begun, *ended):
-                self._post(channel, describe(problem, has_ended=problem in ended))
+            for problem in begun:
+                self._post(channel, Line(describe(problem, has_ended=False), problem))
+            for problem in ended:
+                self._post(channel, Line(describe(problem, has_ended=True)))
             channel.told = [problem for problem in (*channel.told, *begun) if problem not in ended]
         if not self._is_saved:
             self._save()
@@ -193,12 +197,12 @@ class Alerter:
         )
         for channel in self._channels.values():
             # While a service is down, repeated notices must not push the problems out of its outbox.
-            if is_due and not any(map(_is_notice, channel.outbox)):
-                self._post(channel, PROPOSAL_NOTICE)
+            if is_due and not any(line.is_notice for line in channel.outbox):
+                self._post(channel, Line(PROPOSAL_NOTICE, is_notice=True))
 
-    def _post(self, channel: _Channel, text: str) -> None:
+    def _post(self, channel: _Channel, line: Line) -> None:
         now = datetime.fromtimestamp(time.time(), ZoneInfo(self._settings.time_zone))
-        channel.outbox.append(f"{now:%Y-%m-%d %H:%M %Z} {text}")
+        channel.outbox.append(line._replace(text=f"{now:%Y-%m-%d %H:%M %Z} {line.text}"))
         self._is_saved = False
 
     def _take_due_messages(self) -> list[AlertUrl]:
@@ -221,10 +225,10 @@ class Alerter:
     async def _send_outbox(self, url: AlertUrl) -> None:
         channel = self._channel(url)
         channel.outbox = shorten_outbox(channel.outbox, channel.told)
-        lines, title = list(channel.outbox), describe_subject(self._histories, channel.told)
+        lines, title = [line.text for line in channel.outbox], describe_subject(self._histories, channel.told)
         advice = f"For details and advice, run `cluster status` {locate(self._folder)}."
         body = [*lines, "", advice]
-        if all(map(_is_notice, lines)):
+        if all(line.is_notice for line in channel.outbox):
             title, body = "a proposal is waiting", lines
         error = await deliver(url, f"{self._settings.cluster_name}: {title}", "\n".join(body))
         if not error:
@@ -267,10 +271,6 @@ class Alerter:
                     file.truncate()
             self._is_saved = True
         return self._is_saved
-
-
-def _is_notice(line: str) -> bool:
-    return line.endswith(PROPOSAL_NOTICE)
 
 
 def report_failed_start(folder: ClusterFolder) -> None:

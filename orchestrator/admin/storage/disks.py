@@ -11,6 +11,7 @@ from typing import NamedTuple
 from nodes.common.errors import ConfigError
 from nodes.common.files import atomic_write
 from nodes.core.process_names import GATEWAY
+from nodes.telemetry.warning_codes import DiskUse
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.field_types import SUPERVISED
 from orchestrator.config.paths import ClusterFolder
@@ -30,24 +31,24 @@ def find_backup_directory(config: ClusterConfig) -> Path:
     return config.backup_directory or (last.directory if last else config.folder.backups)
 
 
-def list_written_paths(config: ClusterConfig) -> Iterator[tuple[str, Path]]:
+def list_written_paths(config: ClusterConfig) -> Iterator[tuple[DiskUse, Path]]:
     """Yield the purpose and the path of everything that the cluster writes, and that may have its own disk."""
     folder = config.folder
-    yield "databases", folder.state
-    yield from (("databases", folder.database(node)) for node in config.stores)
+    yield DiskUse.DATABASES, folder.state
+    yield from ((DiskUse.DATABASES, folder.database(node)) for node in config.stores)
     servers = [ledger.data for ledger in config.example_ledgers.values()]
     for data in [*servers, folder.postgres_data] if config.postgres else servers:
-        yield from (("databases", data), ("databases", data / "pg_wal"))
-    yield "logs", folder.logs
+        yield from ((DiskUse.DATABASES, data), (DiskUse.DATABASES, data / "pg_wal"))
+    yield DiskUse.LOGS, folder.logs
     for member in config.members_of(GATEWAY):
         if member.is_local:
-            yield "commit log", config.commit_log(member.name)
-    yield "backups", config.backup_directory or folder.backups
+            yield DiskUse.COMMIT_LOG, config.commit_log(member.name)
+    yield DiskUse.BACKUPS, config.backup_directory or folder.backups
     if config.offsite.startswith("/"):
-        yield "off-site copy", Path(config.offsite)
+        yield DiskUse.OFFSITE_COPY, Path(config.offsite)
     if config.backups:  # `gettempdir` would pass over a directory that is already full.
-        yield "temporary files", Path(os.environ.get("TMPDIR") or gettempdir())
-    yield "configuration", folder.root
+        yield DiskUse.TEMPORARY_FILES, Path(os.environ.get("TMPDIR") or gettempdir())
+    yield DiskUse.CONFIGURATION, folder.root
 
 
 def is_beside_databases(config: ClusterConfig, path: Path) -> bool:

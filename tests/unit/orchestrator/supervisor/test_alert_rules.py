@@ -1,10 +1,13 @@
 """When a problem becomes an alert, and when that alert ends."""
 
+import json
+
 import pytest
 
 from nodes.health.status import Problem
 from nodes.telemetry.warning_codes import WarningCode
 from orchestrator.supervisor.alert_rules import (
+    Line,
     Notices,
     describe,
     describe_subject,
@@ -85,5 +88,19 @@ def test_the_subject_counts_only_the_problems_that_are_still_present():
 
 def test_a_full_outbox_keeps_the_beginning_of_an_alert_that_continues():
     lasting, flapping = Problem("gateway", "lasting"), Problem("gateway", "flapping")
-    lines = [describe(lasting, has_ended=False), *(describe(flapping, has_ended=bool(n % 2)) for n in range(200))]
+    lines = [Line("any text", lasting), *(Line("any text", None if n % 2 else flapping) for n in range(200))]
     assert shorten_outbox(lines, [lasting]) == [lines[0], *lines[-50:]]
+
+
+def test_a_saved_line_keeps_its_meaning_even_if_release_3_1_saved_only_its_text():
+    problem, at = Problem("gateway", "lasting"), "2026-03-02 10:00 UTC"
+    lines = [
+        Line(f"{at} PROBLEM gateway: lasting [lasting].", problem),
+        Line(f"{at} RESOLVED gateway: lasting [lasting]."),
+        Line(
+            f"{at} WAITING A change needs a second operator. Open Proposals in the staff console.", is_notice=True
+        ),
+    ]
+    assert [Line.load(line.text, [problem]) for line in lines] == lines
+    reworded = [line._replace(text="any text") for line in lines]
+    assert [Line.load(saved, []) for saved in json.loads(json.dumps(reworded))] == reworded
