@@ -152,7 +152,7 @@ def _check_confinement(config: ClusterConfig) -> Iterator[CheckResult]:
         detail = f"this kernel has no Landlock, so these processes can read every key: {names}"
         advice = "before you publish them, use Linux 5.13 or newer with Landlock enabled, or `cluster export`"
         yield CheckResult("confinement", "warn", detail, advice)
-    is_published = any(exposure.startswith(CONSOLE) for exposure in config.exposures)
+    is_published = any(exposure.key.startswith(CONSOLE) for exposure in config.exposures)
     if is_published and not config.has_customer_console:
         detail = "the public console also serves staff, so it is not confined and can read every key"
         yield CheckResult("confinement", "warn", detail, "give customers a replica with `audience: customers`")

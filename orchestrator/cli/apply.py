@@ -119,9 +119,8 @@ def apply(
 
 
 def _ask(plan: "Applied") -> None:
-    lines = [*describe_changes(plan.changes), *plan.notes]
-    click.echo("\n".join(lines), err=True)
-    has_warnings = any(line.startswith("WARNING") for line in lines)
+    click.echo("\n".join([*describe_changes(plan.changes), *plan.notes]), err=True)
+    has_warnings = plan.may_refuse_accounts or any(change.warnings for change in plan.changes)
     question = "Apply these changes despite the warnings?" if has_warnings else "Apply these changes?"
     try:
         if click.confirm(question, err=True):

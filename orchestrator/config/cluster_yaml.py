@@ -66,8 +66,8 @@ def _report_validation_errors(document: YamlDocument, errors: ValidationError) -
     """Report pydantic's errors in the terms of cluster.yaml."""
     for error in errors.errors():
         key = tuple(str(part) for part in error["loc"] if part != "[key]")
-        # A misplaced URL may have a password.
-        actual = "a URL" if "://" in str(error["input"]) else repr(str(error["input"])[:40])
+        is_url = "://" in str(error["input"])  # A misplaced URL may have a password.
+        actual = "a URL" if is_url else repr(str(error["input"])[:40])
         match error["type"]:
             case "extra_forbidden":
                 message = f"there is no such key; {_suggest_key(key)}"
@@ -90,7 +90,7 @@ def _report_validation_errors(document: YamlDocument, errors: ValidationError) -
                 message = "must be plain text"
             case _:
                 message = error["msg"].removeprefix("Value error, ")
-                message = message.replace(repr(error["input"]), actual) if actual == "a URL" else message
+                message = message.replace(repr(error["input"]), actual) if is_url else message
         document.report(key, message)
 
 

@@ -59,13 +59,12 @@ class Installation:
         if self.offsite is None:
             text = text.replace("\nbackups:\n", f"\nbackups:\n{_OFFSITE_HINT}", 1)
         problems = [f"--bank: {bank!r} is given twice" for bank in self.banks if self.banks.count(bank) > 1]
-        if self.offsite is not None and (problem := _explain_offsite(self.offsite.strip())):
-            problems.append(f"--offsite: {problem}")
+        if offsite_problem := self.offsite is not None and _explain_offsite(self.offsite.strip()):
+            problems.append(f"--offsite: {offsite_problem}")
         try:
             parse_config(text, root.absolute() / CONFIG_NAME)
         except ConfigError as error:
-            is_reported = any(problem.startswith("--offsite") for problem in problems)
-            issues = [issue for issue in error.issues if not (is_reported and issue.key == "backups.offsite")]
+            issues = [issue for issue in error.issues if not (offsite_problem and issue.key == "backups.offsite")]
             problems += [f"{_option_for(issue.key)}: {issue.message}" for issue in issues]
         if problems:
             raise CommandError("\n".join([*dict.fromkeys(problems), "nothing was written"]))

@@ -3,6 +3,7 @@
 import json
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 from urllib.parse import quote, urlsplit
 
 from pydantic import (
@@ -38,6 +39,16 @@ from orchestrator.config.schema import (
 
 ADDRESS_OVERRIDES: dict[str, str] = {}
 """The addresses at which this command reaches containers, by process name. `Member.address` prefers them."""
+
+
+class Exposure(NamedTuple):
+    """A setting that lets other hosts log in, such as ``console.listen``, with its value."""
+
+    key: str
+    value: str
+
+    def __str__(self) -> str:
+        return f"{self.key} is {self.value}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,21 +191,21 @@ class ClusterConfig(ClusterSettings):
         return addresses + ([self.api.balancer] if self.api and self.api.balancer else [])
 
     @property
-    def exposures(self) -> list[str]:
-        """The settings that let other hosts log in, each described as in ``console.listen is 0.0.0.0:5080``."""
+    def exposures(self) -> list[Exposure]:
+        """The settings that let other hosts log in."""
         servers: dict[str, ServerConfig] = {member.name: member.config for member in self.members_of(GATEWAY)}
         servers |= {**self.web, "envoy": self.envoy}
         for name, section in self.web.items():
             servers |= {f"{name}-{number}": each for number, each in enumerate(section.replicas, 1)}
         found = [
-            f"{name}.{key} is {address}"
+            Exposure(f"{name}.{key}", address)
             for name, server in servers.items()
             for key, address in (("address", server.address), ("listen", server.listen))
             if address and not LOOPBACK_HOST.fullmatch(split_address(address)[0])
         ]
         for key, url in self.public_urls.items():
             if not LOOPBACK_HOST.fullmatch(urlsplit(url).hostname or ""):
-                found.append(f"{key} is {url}")
+                found.append(Exposure(key, url))
         return found
 
     @property

@@ -355,9 +355,9 @@ def _to_issue(details: ErrorDetails, schema: type[_Schema], *prefix: str | int, 
         message = 'must be a list like ["https://shop.example"]'
     else:
         message = _MESSAGES.get(details["type"], details["msg"].removeprefix("Value error, "))
-    if details["loc"] == ("password",):
+    if is_plain_password := details["loc"] == ("password",):
         message += "; create a hash with `cluster user hash-password`"
-    if message.endswith("hash-password`"):
+    if is_plain_password or (details["type"], details["loc"]) == ("value_error", ("password_hash",)):
         message += ", and run `cluster apply` if the user already exists"
     path = "".join(_format_step(step) for step in (*prefix, *details["loc"]))
     return ConfigIssue(path.removeprefix("."), message + suffix)

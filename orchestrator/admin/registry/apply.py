@@ -50,6 +50,7 @@ class Applied(NamedTuple):
     notes: list[str]
     unapplied: str = ""
     """A line that reports the edits of users.json that adding alone does not apply, if there are any."""
+    may_refuse_accounts: bool = False
 
 
 Confirm = Callable[[Applied], None]
@@ -99,7 +100,8 @@ def apply_declarations(
 
         def confirm_all(plan: Applied) -> None:
             assert confirm
-            confirm(Applied([*plan.changes, *response.changes], [*notes, *response.notes, *plan.notes]))
+            all_notes = [*notes, *response.notes, *plan.notes]
+            confirm(plan._replace(changes=[*plan.changes, *response.changes], notes=all_notes))
 
         if has_users:
             users = _apply_users(config, gateway, actor, response, confirm and confirm_all, dry_run=dry_run)
@@ -216,7 +218,7 @@ def _apply_users(
         request.digest = digest[::-1]  # Any other digest makes the next start compare the users again.
     if not dry_run:
         if confirm and any(each.overwrites for each in plan.changes):
-            confirm(Applied(list(plan.changes), _preview_openings(config, users, plan)))
+            confirm(_preview(config, users, plan))
             if _send_pages(gateway, request, users) != plan:
                 raise CommandError(
                     "nothing was applied, because a user has just changed: run `cluster apply` again"
@@ -224,14 +226,12 @@ def _apply_users(
         link_new_accounts(config, text, {*plan.unapplied} - {each.name for each in plan.changes})
         request.dry_run = False
         plan = _send_pages(gateway, request, users, plan.changes if confirm else ())
-    notes = _preview_openings(config, users, plan) if dry_run and confirm else []
-    return Applied(list(plan.changes), notes, unapplied)
+    applied = _preview(config, users, plan) if dry_run and confirm else Applied(list(plan.changes), [])
+    return applied._replace(unapplied=unapplied)
 
 
-def _preview_openings(
-    config: ClusterConfig, users: Sequence[DeclaredUser], plan: pb.ApplyUsersResponse
-) -> list[str]:
-    """Return the total of the planned opening balances at each bank, and whether the bank can accept it."""
+def _preview(config: ClusterConfig, users: Sequence[DeclaredUser], plan: pb.ApplyUsersResponse) -> Applied:
+    """Return the plan, with the total of the opening balances at each bank and whether the bank can accept it."""
     changed = {each.name for each in plan.changes}
     openings = {
         (user.name, bank): minor
@@ -245,21 +245,21 @@ def _preview_openings(
             if not account.is_pending:
                 openings.pop((listed.name, account.bank), None)
     if not (banks := sorted({bank for _, bank in openings})):
-        return []
+        return Applied(list(plan.changes), [])
     statuses, _ = query_banks(config, lambda node: node.status().bank, banks)
-    notes = []
+    risks = {}
     for bank in banks:
         total_minor = sum(minor for (_, name), minor in openings.items() if name == bank)
         note = f"the new opening balances at {bank} add up to {format_money(total_minor, config.currency)}"
         if (status := statuses.get(bank)) is None:
-            note = (
-                f"WARNING: {note}, but {bank} does not respond, so it may open the accounts later or refuse them"
-            )
+            risks[note] = f"{bank} does not respond, so it may open the accounts later or refuse them"
         elif status.HasField("ceiling_room_minor") and total_minor > status.ceiling_room_minor:
             room = format_money(status.ceiling_room_minor, config.currency)
-            note = f"WARNING: {note}, but its ceiling leaves room for only {room}, so it will refuse some accounts"
-        notes.append(note)
-    return notes
+            risks[note] = f"its ceiling leaves room for only {room}, so it will refuse some accounts"
+        else:
+            risks[note] = ""
+    notes = [f"WARNING: {note}, but {risk}" if risk else note for note, risk in risks.items()]
+    return Applied(list(plan.changes), notes, may_refuse_accounts=any(risks.values()))
 
 
 def _send_pages(

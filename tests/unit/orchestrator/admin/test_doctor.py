@@ -22,7 +22,7 @@ from nodes.storage.sqlite.database import configure
 from orchestrator.admin import doctor as checks
 from orchestrator.admin.doctor import run_checks
 from orchestrator.cli.monitoring import doctor
-from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.cluster_yaml import load_config, parse_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
 from orchestrator.pki.certificates import ensure_certificates
@@ -347,3 +347,12 @@ def test_users_without_a_usable_passkey_and_a_missing_second_approver_are_report
         ["eve", "fay"],
     ]
     assert [result.check for result in found].count("approver") == in_force
+
+
+@pytest.mark.parametrize(("section", "is_warned"), [("console", True), ("api", False)])
+def test_only_a_published_console_needs_a_replica_for_customers(tmp_path, monkeypatch, section, is_warned):
+    monkeypatch.setattr(checks, "landlock_version", lambda: 1)
+    text = "banks: {HDFC: {address: 'localhost:1'}}\ngateway: {address: 'localhost:2'}\n"
+    text += f"{section}: {{address: 'localhost:3', public_url: 'https://console.example'}}"
+    results = checks._check_confinement(parse_config(text, tmp_path / "cluster.yaml"))
+    assert any(result.status == "warn" for result in results) is is_warned

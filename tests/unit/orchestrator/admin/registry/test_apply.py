@@ -206,6 +206,7 @@ async def test_the_plan_has_the_notes_and_says_whether_the_new_money_fits_under_
     plans = []
     await apply(["a", "b", "user00"], fields={"accounts": {"HDFC": 7}}, confirm=plans.append)
     assert ("₹14.00" in plans[0].notes[-1], "WARNING" in plans[0].notes[-1]) == (True, is_warned)
+    assert plans[0].may_refuse_accounts is is_warned
     monkeypatch.setattr(module, "_running_banks", lambda _: [])
     await apply(["a"], confirm=plans.append)
     assert apply.result.notes[0] in plans[1].notes
