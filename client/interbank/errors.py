@@ -32,13 +32,6 @@ GATEWAY = "the gateway"
 """The name that error messages use for the gateway. They refer to a bank by the bank's own name."""
 CERTIFICATE_FIELD = "certificate"
 """The field name that a node reports in a violation when it rejects the caller's certificate."""
-DIFFERS = " differs"
-"""The text after the field's name in an idempotency conflict, by which a program finds the name to translate."""
-RETRY_ADVICE = "; the payment was not started, retry with the same id"
-"""The advice that ends the gateway's message for a payment that it cannot start yet.
-
-A program that retries by itself omits the advice when it shows the message.
-"""
 
 _DETAILS_KEY = "grpc-status-details-bin"
 # gRPC reports all connection failures as UNAVAILABLE. Only these parts of its messages distinguish them.
@@ -71,11 +64,11 @@ class ClientError(Exception):
     """
 
     def __init__(self, message: str, retry_after_s: float | None = None) -> None:
-        if self.may_have_moved:  # The message may quote the refusal of an attempt that was not the only one.
-            message = message.replace(RETRY_ADVICE, "")
         super().__init__(message)
         self.message = message
         """The description of the failure. ``str(error)`` adds the payment ID and whether money may have moved."""
+        self.brief_message = message
+        """The message without the gateway's advice to retry, for a program that retries by itself."""
         self.retry_after_s = retry_after_s
         """How long the gateway asked the client to wait before retrying, in seconds, or None if it did not say."""
 
@@ -262,6 +255,8 @@ def from_rpc_error(error: grpc.RpcError, peer: str = GATEWAY, address: str = "")
         reason,
     )
     converted.reason = reason
+    if refusal := unpack_detail(error, pb.PayError):
+        converted.brief_message = escape_unprintable(refusal.brief_message)
     return converted
 
 
@@ -272,12 +267,14 @@ def is_disconnected(error: grpc.RpcError) -> bool:
 
 def from_pay_error(error: pb.PayError) -> ClientError:
     """Convert the error that the gateway reported for one payment in a batch into a `ClientError`."""
-    return _from_status(
+    converted = _from_status(
         _STATUS_CODES.get(error.code, grpc.StatusCode.UNKNOWN),
         escape_unprintable(error.message),
         [(each.field, each.description) for each in error.violations],
         error.retry_after_ms / 1000 or None,
     )
+    converted.brief_message = escape_unprintable(error.brief_message) or converted.message
+    return converted
 
 
 def _from_status(

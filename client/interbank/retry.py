@@ -93,7 +93,8 @@ def call_with_retries(call: Callable[[], Response], timeout: float) -> Response:
 
 
 def _after_lost_attempt(error: ClientError) -> OutcomeUnknown:
-    unknown = OutcomeUnknown(f"an earlier attempt got no response, and the last attempt failed: {error.message}")
+    cause = error.brief_message  # The advice says that nothing was started, which is true of only one attempt.
+    unknown = OutcomeUnknown(f"an earlier attempt got no response, and the last attempt failed: {cause}")
     unknown.connection_failure = error.connection_failure
     return unknown
 

@@ -1,6 +1,6 @@
 """The errors with which the gateway answers a transaction that the coordinator did not start."""
 
-from interbank.errors import DIFFERS, RETRY_ADVICE
+from interbank.v1 import payment_pb2
 from nodes.core.coordinator import (
     Answer,
     BankUnavailable,
@@ -31,25 +31,29 @@ def rejection_error(answer: Answer) -> RpcError:  # noqa: PLR0911 - one for each
                 if field == "kind"
                 else "look up that payment before you pay again with a new key"
             )
-            message = f"this is already the idempotency key of another payment: {field}{DIFFERS}; {advice}"
+            message = f"this is already the idempotency key of another payment: {field} differs; {advice}"
             return idempotency_conflict(field, message)
         case BankUnknown(bank, field):
             message = f"there is no bank {bank[:40]!r}"
             return NotFound(message, [(field, message)])
         case BankUnavailable(bank):
-            message = f"{bank} is unavailable{RETRY_ADVICE}"
-            return Unavailable(message, retry_after_s=RETRY_AFTER_S)
+            return _not_started(f"{bank} is unavailable")
         case DiskFull(node):
-            message = f"{node} is short of disk space{RETRY_ADVICE}"
-            return Unavailable(message, retry_after_s=RETRY_AFTER_S)
+            return _not_started(f"{node} is short of disk space")
         case WrongClock(node):
-            message = f"the clock of {node} is not trusted{RETRY_ADVICE}"
-            return Unavailable(message, retry_after_s=RETRY_AFTER_S)
+            return _not_started(f"the clock of {node} is not trusted")
         case Overloaded():
-            message = "too many payments are in flight; retry later with the same payment ID"
-            return ResourceExhausted(message, retry_after_s=RETRY_AFTER_S)
+            advice = "retry later with the same payment ID"
+            return ResourceExhausted("too many payments are in flight", retry_after_s=RETRY_AFTER_S, advice=advice)
         case RecordConflict(bank):
             holder = bank or "a bank"
             return DataLoss(f"{holder}'s record of this payment contradicts the gateway's; contact the operator")
         case _:
             raise AssertionError(f"{answer} is not a rejection")
+
+
+def _not_started(cause: str) -> Unavailable:
+    # Clients up to release 3.1 recognize this advice by its words.
+    error = Unavailable(cause, (), RETRY_AFTER_S, advice="the payment was not started, retry with the same id")
+    error.details = [payment_pb2.PayError(brief_message=cause)]
+    return error

@@ -14,7 +14,7 @@ from fastapi import FastAPI, Request, Response
 from starlette.routing import Match
 
 from interbank.deadlines import scale_deadlines
-from interbank.errors import DIFFERS, Rejected
+from interbank.errors import IdempotencyConflict, Rejected
 from interbank.names import PeerKind
 from nodes.common.clock import clock
 from nodes.common.failpoints import enable_failpoints
@@ -53,7 +53,7 @@ _HTTP_NAMES = {
 """Maps gRPC field names to their HTTP names, where the two differ."""
 _HTTP_NAMES_WITH_ID = _HTTP_NAMES | {"mandate_id": "id", "request_id": "id"}
 """The same mapping for routes that have an ``id`` in their path."""
-_GRPC_NAME = re.compile(rf"(^|(?<=; ))\w+(?=: )|\b(next_)?page_token\b|\b\w+(?={DIFFERS})")
+_GRPC_NAME = r"(^|(?<=; ))\w+(?=: )|\b(next_)?page_token\b"
 """Matches the places in a gateway error message where a field name can appear."""
 
 
@@ -124,8 +124,10 @@ async def _respond_with_problem(request: Request, error: Exception) -> Response:
     problem = to_problem(error)
     if isinstance(error, Rejected):
         names = _HTTP_NAMES_WITH_ID if "id" in request.path_params else _HTTP_NAMES
-        problem.detail = _rename(problem.detail, names)
-        problem.violations = [(names.get(field, field), _rename(text, names)) for field, text in error.violations]
+        problem.detail = _rename(problem.detail, names, error)
+        problem.violations = [
+            (names.get(field, field), _rename(text, names, error)) for field, text in error.violations
+        ]
     elif problem.status == HTTPStatus.METHOD_NOT_ALLOWED:  # Starlette names only the methods of one route
         problem.headers = {"Allow": ", ".join(each for each in HTTPMethod if _has_route(request, each))}
     return problem.to_response()
@@ -135,8 +137,11 @@ def _has_route(request: Request, method: str) -> bool:
     return any(route.matches({**request.scope, "method": method})[0] is Match.FULL for route in request.app.routes)
 
 
-def _rename(message: str, names: dict[str, str]) -> str:
-    return _GRPC_NAME.sub(lambda name: names.get(name[0], name[0]), message)
+def _rename(message: str, names: dict[str, str], error: Rejected) -> str:
+    # A conflict names its field within a sentence.
+    fields = error.violations if isinstance(error, IdempotencyConflict) else ()
+    pattern = "|".join([_GRPC_NAME, *(rf"\b{re.escape(field)}\b" for field, _ in fields)])
+    return re.sub(pattern, lambda name: names.get(name[0], name[0]), message)
 
 
 async def _serve(options: ApiOptions, stop: asyncio.Event) -> None:

@@ -27,6 +27,7 @@ class RpcError(Exception):
     fields for the audit log line that records a denial. ``cause`` is written only to the request log. It tells an
     operator what went wrong if ``message`` must not reveal that to the caller. ``reason`` is a stable code
     from docs/reference/status-codes.md, for an error that its status and its violations do not identify.
+    ``advice`` is appended to the message. Code that reports the error to somebody else uses ``brief_message``.
     """
 
     code = grpc.StatusCode.INTERNAL
@@ -39,13 +40,15 @@ class RpcError(Exception):
         violations: Sequence[FieldViolation] = (),
         retry_after_s: float | None = None,
         *,
+        advice: str = "",
         about: str = "",
         audit_fields: Mapping[str, str] | None = None,
         cause: str = "",
         reason: str = "",
     ) -> None:
-        super().__init__(message)
-        self.message = message
+        self.brief_message = message
+        self.message = f"{message}; {advice}" if advice else message
+        super().__init__(self.message)
         self.violations = violations
         self.retry_after_s = retry_after_s
         self.about = about

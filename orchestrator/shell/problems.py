@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from interbank import ClientError
+from interbank import ClientError, NotStarted
 
 
 @dataclass(frozen=True)
@@ -14,6 +14,11 @@ class Problem:
 
     def __bool__(self) -> bool:
         return bool(self.message)
+
+    @property
+    def brief(self) -> "Problem":
+        """The problem without the gateway's advice to retry."""
+        return Problem(self.cause.brief_message, self.cause) if isinstance(self.cause, NotStarted) else self
 
     @property
     def outage(self) -> str | None:

@@ -217,6 +217,7 @@ def test_a_key_with_other_content_is_422_and_names_the_http_field(alice):
     post(alice, "authorizations", "held", **PAYMENT)
     conflict = post(alice, "authorizations", "held", **PAYMENT, duration_seconds=60)
     assert problem(conflict)[3:] == ("duration_seconds",)
+    assert "duration_seconds" in conflict.json()["detail"]
 
 
 def test_the_payee_captures_and_voids_by_transaction_id_and_refunds_by_its_own_key(alice, bob):

@@ -1071,12 +1071,17 @@ class PayError(google.protobuf.message.Message):
     MESSAGE_FIELD_NUMBER: builtins.int
     VIOLATIONS_FIELD_NUMBER: builtins.int
     RETRY_AFTER_MS_FIELD_NUMBER: builtins.int
+    BRIEF_MESSAGE_FIELD_NUMBER: builtins.int
     code: builtins.int
     """The numeric gRPC status code, such as 3 for `INVALID_ARGUMENT`."""
     message: builtins.str
     """A human-readable description of the error."""
     retry_after_ms: builtins.int
     """How long to wait before retrying the payment, in milliseconds. It is 0 if a retry would not help."""
+    brief_message: builtins.str
+    """The message without its advice to retry, for a program that retries by itself. It is empty if there is no such
+    advice. A call that fails with this advice has a `PayError` with only this field among its error details.
+    """
     @property
     def violations(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___FieldViolation]:
         """The request fields that caused the error, as `google.rpc.BadRequest` would list them."""
@@ -1088,8 +1093,9 @@ class PayError(google.protobuf.message.Message):
         message: builtins.str = ...,
         violations: collections.abc.Iterable[Global___FieldViolation] | None = ...,
         retry_after_ms: builtins.int = ...,
+        brief_message: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["code", b"code", "message", b"message", "retry_after_ms", b"retry_after_ms", "violations", b"violations"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["brief_message", b"brief_message", "code", b"code", "message", b"message", "retry_after_ms", b"retry_after_ms", "violations", b"violations"]) -> None: ...
 
 Global___PayError: typing_extensions.TypeAlias = PayError
 

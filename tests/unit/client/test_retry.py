@@ -27,8 +27,13 @@ from interbank import (
     retry,
 )
 from interbank.connection import BATCH_MAX, REQUEST_BYTES_MAX
+from interbank.errors import from_pay_error, from_rpc_error
 from interbank.v1 import payment_pb2 as pb
+from nodes.core.coordinator import BankUnavailable
+from nodes.gateway.rejections import rejection_error
+from nodes.gateway.services.payments.codec import error_to_proto
 from tests.support.client_samples import ACCOUNTS, ID, TLS
+from tests.unit.client.failed import Failed
 
 PAID = PaymentResult(ID, "committed", "", replayed=False)
 
@@ -108,6 +113,19 @@ def test_after_an_unknown_outcome_no_error_claims_that_nothing_moved(scripted, l
         error = pay(0.05)
         assert isinstance(error, OutcomeUnknown)
         assert (error.may_have_moved, error.payment_id) == (True, ID)
+
+
+@pytest.mark.parametrize("is_streamed", [False, True])
+def test_after_an_unknown_outcome_an_error_gives_the_gateways_cause_without_its_advice(scripted, is_streamed):
+    sent = rejection_error(BankUnavailable("HDFC"))
+    sent.message = "any wording"
+    if is_streamed:
+        refusal = from_pay_error(error_to_proto(sent))
+    else:
+        refusal = from_rpc_error(Failed(sent.code, sent.message, sent.trailing_metadata()))
+    pay, _ = scripted(DeadlineExceeded("late"), refusal, retry=False)
+    _, error = pay(), pay()
+    assert (refusal.message, error.message.endswith(sent.brief_message)) == ("any wording", True)
 
 
 @pytest.mark.parametrize(

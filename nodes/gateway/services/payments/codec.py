@@ -131,4 +131,5 @@ def error_to_proto(error: RpcError) -> payment_pb2.PayError:
         message=error.message,
         violations=[payment_pb2.FieldViolation(field=field, description=text) for field, text in error.violations],
         retry_after_ms=math.ceil((error.retry_after_s or 0) * 1000),
+        brief_message="" if error.brief_message == error.message else error.brief_message,
     )

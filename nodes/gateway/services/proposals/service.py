@@ -27,7 +27,6 @@ from typing import Any, NoReturn, TypeGuard
 
 from google.protobuf.message import Message
 
-from interbank.errors import RETRY_ADVICE
 from interbank.money import fold_currency
 from interbank.names import format_transaction_id
 from interbank.v1 import proposal_pb2 as pb
@@ -386,7 +385,7 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         except RpcError as error:
             is_refused = isinstance(error, _REFUSALS) and not is_repeat  # The first run may have had an effect.
             state = pb.PROPOSAL_STATE_REFUSED if is_refused else pb.PROPOSAL_STATE_UNCONFIRMED
-            outcome = state, error.message.removesuffix(RETRY_ADVICE)
+            outcome = state, error.brief_message
         except Exception:  # As in any other call, a bug in one method must not stop the payments.
             print_error(traceback.format_exc())
             outcome = pb.PROPOSAL_STATE_UNCONFIRMED, "an internal error occurred"

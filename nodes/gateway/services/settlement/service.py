@@ -7,7 +7,6 @@ from uuid import uuid4
 
 from msgspec.structs import replace
 
-from interbank.errors import RETRY_ADVICE
 from interbank.money import AMOUNT_MAX
 from interbank.v1 import settlement_pb2 as pb
 from interbank.v1 import settlement_pb2_grpc
@@ -123,7 +122,7 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
                 debt.settlement(uuid4().bytes, request.actor, request.reference)
             )
         except RpcError as error:
-            return error.message.removesuffix(RETRY_ADVICE)
+            return error.brief_message
         return decided.decision.reason.name.lower().replace("_", " ")
 
 

@@ -50,8 +50,7 @@ def after_first_commit() -> Iterator[None]:
     try:
         yield
     except (Unavailable, ResourceExhausted) as error:
-        cause = error.message.partition(";")[0]
-        raise Unavailable(f"some steps are left, because {cause}") from error
+        raise Unavailable(f"some steps are left, because {error.brief_message}") from error
     except FailedPrecondition as error:
         raise Aborted(f"some steps are left, because {error.message}") from error
 

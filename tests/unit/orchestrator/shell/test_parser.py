@@ -190,7 +190,7 @@ def test_payment_errors_use_the_words_that_the_user_typed():
     assert [part.partition(":")[0] for part in message.split("; ")] == [
         "ID", "payer", "payee", "amount", "currency", "memo",
     ]  # fmt: skip
-    used = "this payment id was used for another payment: amount_minor differs; use a new id"
+    used = "this payment id was used for another payment: amount_minor has changed; use a new id"
     assert relabel_fields(used) == used.replace("amount_minor", "amount")
 
 

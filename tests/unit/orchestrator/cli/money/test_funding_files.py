@@ -10,14 +10,17 @@ from tenacity import stop_after_attempt
 
 from interbank import FailedPrecondition, IdempotencyConflict, NotStarted, OutcomeUnknown, retry
 from interbank.connection import REQUEST_BYTES_MAX
-from interbank.errors import RETRY_ADVICE
+from interbank.errors import from_pay_error
 from interbank.names import payment_id_from_key
 from interbank.payment_files import file_payment_id
 from interbank.v1 import funding_pb2 as pb
 from interbank.v1.account_pb2 import ChangeAccountRequest
+from nodes.core.coordinator import BankUnavailable
 from nodes.core.models import Kind
+from nodes.gateway.rejections import rejection_error
 from nodes.gateway.services.accounts.service import AccountService
 from nodes.gateway.services.funding.service import FundingService
+from nodes.gateway.services.payments.codec import error_to_proto
 from nodes.rpc import errors
 from nodes.rpc.context import set_caller
 from nodes.storage import database_at
@@ -324,7 +327,7 @@ def test_the_plan_says_that_a_ceiling_cannot_be_checked(operator):
 @pytest.mark.parametrize("command", ["reversal", "deposit", "file"])
 def test_a_failure_says_either_not_started_or_unknown(operator, monkeypatch, command, is_first_lost):
     def fail(_):
-        raise lost.pop() if lost else NotStarted(f"HDFC is unavailable{RETRY_ADVICE}")
+        raise lost.pop() if lost else from_pay_error(error_to_proto(rejection_error(BankUnavailable("HDFC"))))
 
     lost = [OutcomeUnknown("no response")] * is_first_lost
     operator.change_account = operator.reverse_payment = operator.run_batch = fail

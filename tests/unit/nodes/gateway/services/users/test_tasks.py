@@ -16,7 +16,7 @@ from nodes.core.models import Kind
 from nodes.core.roles import Role
 from nodes.gateway.services.credentials.revocations import Revoker
 from nodes.gateway.services.proposals.steps import list_steps
-from nodes.gateway.services.users.tasks import UserTasks
+from nodes.gateway.services.users.tasks import UserTasks, after_first_commit
 from nodes.rpc.errors import (
     Aborted,
     FailedPrecondition,
@@ -378,3 +378,8 @@ async def test_a_departure_does_not_begin_while_the_bank_is_down(desk, bank):
     with pytest.raises(Unavailable):
         await desk.call(desk.dave, "OffboardUser", **LEAVE)
     assert (await load(desk, "bob")).is_enabled
+
+
+def test_an_error_after_the_first_commit_keeps_its_whole_cause_and_loses_its_advice():
+    with pytest.raises(Unavailable, match=r"any; cause$"), after_first_commit():
+        raise Unavailable("any; cause", advice="any advice")
