@@ -2357,9 +2357,9 @@ def test_an_operator_who_disables_themselves_is_logged_out_at_once(cluster):
 @pytest.mark.parametrize(
     ("module", "path", "cells"),
     [
-        ("users", "/users", "tbody th"),
-        ("accounts", "/accounts", "tbody th a"),
-        ("audit_log", "/audit-log?action=Login", ".records .facts"),
+        ("members.users", "/users", "tbody th"),
+        ("money.accounts", "/accounts", "tbody th a"),
+        ("oversight.audit_log", "/audit-log?action=Login", ".records .facts"),
     ],
 )
 def test_the_second_page_of_a_list_continues_the_first(visit, monkeypatch, module, path, cells):

@@ -17,9 +17,8 @@ from nodes import storage
 from nodes.core import follow_ons, kinds, ledger, payment_requests
 from nodes.core.kinds import TRAITS, names_of
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, THE_BANK, Kind, Outcome
-from nodes.gateway.services.checkout import codec as checkout_codec
 from nodes.gateway.services.events import feed as events
-from nodes.gateway.services.payments import expiry, views
+from nodes.gateway.services.payments import expiry, request_codec, views
 from nodes.gateway.services.payments.codec import payment_to_proto
 from nodes.presentation import explain
 from nodes.storage.kind_conditions import IS_NOT_REQUEST, IS_OPEN, sql_list
@@ -88,7 +87,7 @@ def test_a_kind_has_a_row_in_the_table(kind):
         (follow_ons, "_ALREADY", kinds.ENDINGS),
         (views, "_STATE_AFTER", kinds.ENDINGS),
         (payment_requests, "_UNPAID", kinds.REQUEST_ENDINGS - kinds.APPROVALS),
-        (checkout_codec, "_STATUS_AFTER", kinds.REQUEST_ENDINGS - kinds.APPROVALS),
+        (request_codec, "_STATUS_AFTER", kinds.REQUEST_ENDINGS - kinds.APPROVALS),
     ],
 )
 def test_a_kind_that_changes_a_state_names_the_next_state(module, name, expected):

@@ -27,13 +27,17 @@ def gateway_without(*banks):
     ("command", "operation", "results"),
     [
         ("doctor", "doctor.run_checks", {0: checks("ok", "warn"), 1: checks("warn", "fail", "ok")}),
-        ("indoubt ls", "in_doubt.list_in_doubt", {0: ([], {}), 1: ([], {"SBI": "down"})}),
+        ("indoubt ls", "money.in_doubt.list_in_doubt", {0: ([], {}), 1: ([], {"SBI": "down"})}),
         ("account ls", "client.connect_gateway", {0: gateway_without(), 1: gateway_without("SBI")}),
-        ("settlement positions", "settlement.current_settlement", {0: settlement(0), 8: settlement(1)}),
-        ("settlement positions", "settlement.current_settlement", {9: settlement(1, {"SBI": "down"})}),
-        ("apply", "apply.apply_declarations", {1: FailedPrecondition("refused"), 7: OutcomeUnknown("lost")}),
-        ("apply", "apply.apply_declarations", {7: Unavailable("down"), 130: KeyboardInterrupt()}),
-        ("status", "status.describe_nodes", {64: Unavailable("down"), 130: KeyboardInterrupt()}),
+        ("settlement positions", "money.settlement.current_settlement", {0: settlement(0), 8: settlement(1)}),
+        ("settlement positions", "money.settlement.current_settlement", {9: settlement(1, {"SBI": "down"})}),
+        (
+            "apply",
+            "registry.apply.apply_declarations",
+            {1: FailedPrecondition("refused"), 7: OutcomeUnknown("lost")},
+        ),
+        ("apply", "registry.apply.apply_declarations", {7: Unavailable("down"), 130: KeyboardInterrupt()}),
+        ("status", "monitoring.status.describe_nodes", {64: Unavailable("down"), 130: KeyboardInterrupt()}),
     ],
 )
 def test_the_exit_code_reports_the_worst_result(run, tmp_path, monkeypatch, command, operation, results):
