@@ -34,6 +34,7 @@ from nodes.core.models import Decision, Kind, Reason, Transaction
 PASSING_REASONS = Reason.BANK_UNAVAILABLE, Reason.ABORTED_BY_BANK
 """The reasons for a decline that say nothing about the account, so that a repeat may succeed."""
 PAYOUT_REASON = "Payout for window {}"
+"""Stored payouts are recognized by this text, so it must never change."""
 _PAYOUT_KEY = "payout-window-{}"
 _PAYOUT_ROW_ID = "payout/{}/{}"
 """Contains the window and the account. Payment IDs are derived from it, so it must never change."""

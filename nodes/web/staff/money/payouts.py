@@ -44,7 +44,7 @@ class Payout:
 
     result: pb.FundingResult
     """The preview of withdrawing the whole balance, or the payout if it has committed."""
-    reason: str
+    is_paid: bool
     name: str
     closing_minor: int
     withdrawals: list[Payment]
@@ -54,12 +54,6 @@ class Payout:
     def account(self) -> str:
         """The account, written ``user@BANK``."""
         return self.result.row.account
-
-    @property
-    def is_paid(self) -> bool:
-        """Whether the payout has committed. A list of release 3.1.0 may have used its row ID, too."""
-        payout = self.result.transaction_id, self.reason
-        return not self.result.error and any((it.transaction_id, it.memo) == payout for it in self.withdrawals)
 
     @property
     def withdrawn_minor(self) -> int:
@@ -118,10 +112,11 @@ async def _read_payouts(console: StaffConsole, session: Session, window: settlem
     withdrawals = await _read_withdrawals(console, session, window.until_sequence)
     # The cluster cannot withdraw from a bank that has left, or that keeps its own ledger.
     owed = {stall.account: stall for stall in stalls if not (stall.is_bank_retired or stall.has_own_ledger)}
-    # A payout must stay in the spreadsheet even if its owner is no longer a stall.
+    # A list of release 3.1.0 may have used a payout's row ID, and only the stored reason tells the two apart.
     reason = PAYOUT_REASON.format(window.number)
-    former = [account for account, found in withdrawals.items() if any(it.memo == reason for it in found)]
-    if not (whole_balances := dict.fromkeys([*owed, *former], 0)):
+    paid = {it.transaction_id: owner for owner, found in withdrawals.items() for it in found if it.memo == reason}
+    # A payout must stay in the spreadsheet even if its owner is no longer a stall.
+    if not (whole_balances := dict.fromkeys([*owed, *paid.values()], 0)):
         return []
     query = pb.PreviewBatchRequest(batch=_to_batch(window.number, whole_balances))
     preview = await session.call(
@@ -131,7 +126,8 @@ async def _read_payouts(console: StaffConsole, session: Session, window: settlem
     for result in preview.results:
         stall = owed.get(result.row.account)
         name, closing_minor = (stall.merchant_name, int(stall.closing_minor)) if stall else (result.name, 0)
-        payouts.append(Payout(result, reason, name, closing_minor, withdrawals.get(result.row.account, [])))
+        is_paid = not result.error and paid.get(result.transaction_id) == result.row.account
+        payouts.append(Payout(result, is_paid, name, closing_minor, withdrawals.get(result.row.account, [])))
     return [payout for payout in payouts if payout.is_paid or payout.account in owed]
 
 
