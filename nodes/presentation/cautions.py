@@ -7,8 +7,6 @@ come from `nodes.core.closed_loop.batches.Batch`.
 from interbank.money import format_money
 from nodes.core.closed_loop.bank_transfers import State
 
-WARNING_LABEL = "Warning"
-"""The label of a proposal's details that are warnings."""
 ADVICE_LABEL = "Take care"
 """The label of the advice that accompanies every proposal of its kind."""
 

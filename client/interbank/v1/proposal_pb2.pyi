@@ -199,8 +199,8 @@ class Proposal(google.protobuf.message.Message):
 
     @property
     def duplicate_proposal_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """While the proposal can be accepted, the IDs of the other listed proposals with the same subject and title that
-        are waiting, have taken effect, or may have taken effect.
+        """While the proposal can be accepted, the IDs of the other listed proposals with the same subject and effect
+        that are waiting, have taken effect, or may have taken effect.
         """
 
     @property

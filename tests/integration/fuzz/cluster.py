@@ -600,9 +600,8 @@ class FuzzCluster:
         account_pb2_grpc.add_AccountServiceServicer_to_server(accounts, services)
         funding = FundingService(self.gateway, submitter, "INR")
         funding_pb2_grpc.add_FundingServiceServicer_to_server(funding, services)
-        admin_pb2_grpc.add_AdminServiceServicer_to_server(
-            AdminService(self.gateway, audit_log, self.access, submitter), services
-        )
+        admin = AdminService(self.gateway, audit_log, self.access, submitter)
+        admin_pb2_grpc.add_AdminServiceServicer_to_server(admin, services)
         api_keys = ApiKeyService(self.gateway, self.access)
         api_key_pb2_grpc.add_ApiKeyServiceServicer_to_server(api_keys, services)
         api_key_pb2_grpc.add_ApiKeyAdminServiceServicer_to_server(api_keys, services)
@@ -633,7 +632,19 @@ class FuzzCluster:
         bank_statement_pb2_grpc.add_BankStatementServiceServicer_to_server(statements, services)
         settlement = SettlementService(self.gateway, audit_log, submitter)
         settlement_pb2_grpc.add_SettlementServiceServicer_to_server(settlement, services)
-        self.proposals = ProposalService(self.gateway, audit_log, self.access, b"secret")
+        servicers = (
+            payments,
+            checkout,
+            accounts,
+            funding,
+            admin,
+            api_keys,
+            webhooks,
+            operator,
+            statements,
+            settlement,
+        )
+        self.proposals = ProposalService(self.gateway, audit_log, self.access, servicers, b"secret")
         proposal_pb2_grpc.add_ProposalServiceServicer_to_server(self.proposals, services)
         audit = GatewayAuditService(self.gateway.read, audit_log)
         audit_pb2_grpc.add_AuditServiceServicer_to_server(audit, services)

@@ -21,7 +21,7 @@ from nodes.gateway.services.credentials.api_keys import ApiKeyService
 from nodes.gateway.services.funding.funder import Funder
 from nodes.gateway.services.funding.service import FundingService
 from nodes.gateway.services.operations.service import OperatorService
-from nodes.gateway.services.proposals.gate import ApprovalGate
+from nodes.gateway.services.proposals.gate import ApprovalGate, may_need_approval
 from nodes.gateway.services.proposals.service import AwaitingApproval, ProposalService
 from nodes.gateway.services.settlement.service import SettlementService
 from nodes.rpc.context import set_caller
@@ -62,14 +62,13 @@ class Desk:
 
     def __init__(self, enrolling):
         self.enrolling, self.gateway, self.clock = enrolling, enrolling.administered, Clock()
+        self.secret = b"secret"
 
     async def open(self):
         """Create the services of the gateway's newest start, and log both operators in."""
         gateway = self.gateway
         await Switch(self.enrolling).connect()
-        self.proposals = ProposalService(gateway.engine, gateway.audit, gateway.access, b"secret", self.clock)
         self.services = [
-            self.proposals,
             gateway.admin,
             AccountService(gateway.engine, gateway.submitter),
             FundingService(gateway.engine, gateway.submitter, "INR"),
@@ -78,7 +77,10 @@ class Desk:
             BankStatementService(gateway.engine, gateway.audit, Funder(gateway.engine, gateway.submitter, "INR")),
             OperatorService(gateway.engine, gateway.audit),
         ]
-        self.proposals.servicers = self.services
+        self.proposals = ProposalService(
+            gateway.engine, gateway.audit, gateway.access, self.services, self.secret, self.clock
+        )
+        self.services.append(self.proposals)
         self.dave, self.olga = await self.log_in("dave"), await self.log_in("olga")
 
     async def restart(self):
@@ -104,6 +106,8 @@ class Desk:
         request = request or GetMessageClass(METHODS[method].input_type)(**fields)
         call = Call(path_of(method), CONTEXT, None, (), False, request, None, caller=caller)
         current_call.set(call)
+        if not may_need_approval(call.method):
+            return await proceed(call)
         return await ApprovalGate(self.proposals.run_or_propose).intercept(call, proceed)
 
     async def propose(self, method, request=None, /, **fields):

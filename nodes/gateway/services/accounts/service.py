@@ -4,11 +4,10 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from interbank.names import USER_NAME_RULE, fold_bank, fold_user, is_payment_id, is_user_name, split_account
-from interbank.v1 import account_pb2, account_pb2_grpc, payment_pb2
+from interbank.names import USER_NAME_RULE, fold_bank, fold_user, is_user_name, split_account
 from interbank.v1 import account_pb2 as pb
+from interbank.v1 import account_pb2_grpc, payment_pb2
 from nodes.common.clock import clock
-from nodes.core.closed_loop.batches import is_derived_id
 from nodes.core.coordinator import BankUnknown, Decided
 from nodes.core.follow_ons import void_of
 from nodes.core.kinds import RESERVATIONS
@@ -16,6 +15,7 @@ from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Kind, Transaction
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.rejections import rejection_error
+from nodes.gateway.services.accounts import actions
 from nodes.gateway.services.accounts.reversals import explain_decline, find_reversal
 from nodes.gateway.services.payments.balances import list_banks_of
 from nodes.gateway.services.payments.codec import payment_to_proto
@@ -23,6 +23,7 @@ from nodes.gateway.services.payments.lookup import find_original, parse_id
 from nodes.gateway.services.payments.operator_orders import parse_change, parse_order
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
 from nodes.gateway.services.payments.views import encode_payments
+from nodes.gateway.services.proposals.action import runs
 from nodes.gateway.services.users.task_progress import load_owed_minor
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import invalid_fields
@@ -39,6 +40,7 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
         self._engine = engine
         self._submitter = submitter
 
+    @runs(actions.CHANGE_ACCOUNT)
     async def ChangeAccount(self, request: pb.ChangeAccountRequest, context: Context) -> pb.ChangeAccountResponse:
         """Deposit into an account, withdraw from it, or change its status."""
         request.actor = actor_of(current_caller(), request.actor)
@@ -83,6 +85,7 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
         decided = payment_to_proto(answer.decision, BY_OPERATOR, found if found.kind in RESERVATIONS else None)
         return pb.VoidAuthorizationResponse(payment=decided, replayed=answer.replayed)
 
+    @runs(actions.REVERSE_PAYMENT)
     async def ReversePayment(
         self, request: pb.ReversePaymentRequest, context: Context
     ) -> pb.ReversePaymentResponse:
@@ -137,12 +140,3 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
                 page.next_page_token = balances[-1].account
                 break
         return page
-
-
-def refuse_derived_id(request: account_pb2.ChangeAccountRequest | account_pb2.ReversePaymentRequest) -> None:
-    """Raise `InvalidArgument` if a single change would use an ID that the gateway derives for a row or a task.
-
-    The decision under such an ID says that the row is done, and an approver does not see the ID.
-    """
-    if is_payment_id(request.payment_id) and is_derived_id(request.payment_id):
-        raise invalid_fields(("payment_id", "must not be a version 8 UUID, which is reserved for batches"))

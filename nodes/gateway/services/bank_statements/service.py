@@ -24,6 +24,7 @@ from nodes.core.models import Kind
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field
 from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.services.bank_statements import actions
 from nodes.gateway.services.bank_statements.codec import shorten
 from nodes.gateway.services.bank_statements.outcomes import (
     ID_PATTERN,
@@ -42,6 +43,7 @@ from nodes.gateway.services.bank_statements.outcomes import (
 )
 from nodes.gateway.services.funding.funder import Funder
 from nodes.gateway.services.payments.submitter import actor_of
+from nodes.gateway.services.proposals.action import runs
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import RETRY_AFTER_S, RpcError, Unavailable
 from nodes.storage.gateway_tables import save_bank_transfers
@@ -75,6 +77,7 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
         missing = await encode_items(self._engine, await read_items(self._engine, found.missing[:MISSING_MAX]))
         return pb.PreviewStatementResponse(transfers=transfers, missing=missing)
 
+    @runs(actions.IMPORT_STATEMENT)
     async def ImportStatement(
         self, request: pb.ImportStatementRequest, context: Context
     ) -> pb.ImportStatementResponse:
@@ -123,6 +126,7 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             next_page_token="_".join(position_of(items[size - 1])) if len(items) > size else "",
         )
 
+    @runs(actions.RESOLVE_TRANSFER)
     async def ResolveTransfer(
         self, request: pb.ResolveTransferRequest, context: Context
     ) -> pb.ResolveTransferResponse:

@@ -23,8 +23,10 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_actor, parse_label, parse_reason
 from nodes.gateway.registry.tills import require_own_key, require_stall_name
+from nodes.gateway.services.credentials import actions
 from nodes.gateway.services.credentials.codec import merchant_to_proto
 from nodes.gateway.services.payments.submitter import actor_of
+from nodes.gateway.services.proposals.action import runs
 from nodes.rpc.context import Caller, Context, current_caller, current_principal, peer_host
 from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, Unauthenticated
 from nodes.rpc.interceptors.access_control import require_scope
@@ -150,6 +152,7 @@ class ApiKeyService(api_key_pb2_grpc.ApiKeyServiceServicer, api_key_pb2_grpc.Api
         keys = await self._engine.query(partial(self._list, _parse_user(request.user)))
         return pb.ListUserApiKeysResponse(api_keys=keys)
 
+    @runs(actions.REVOKE_API_KEY)
     async def RevokeUserApiKey(
         self, request: pb.RevokeUserApiKeyRequest, context: Context
     ) -> pb.RevokeUserApiKeyResponse:

@@ -9,10 +9,8 @@ not repeat a decline, and when it is finished, it leaves out the rows that have 
 
 import asyncio
 from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
-from contextvars import ContextVar
 from functools import partial
 from itertools import chain
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -27,23 +25,12 @@ from nodes.gateway.services.funding.attempts import Series, load_series, prefix_
 from nodes.gateway.services.funding.codec import parse_row
 from nodes.gateway.services.funding.preview import match_batch, refuse_contradictions
 from nodes.gateway.services.payments.submitter import Submitter
+from nodes.gateway.services.proposals.action import current_approval
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, RpcError, Unavailable
 
 _IN_FLIGHT_MAX = 100
 """How many rows a run orders at once. They share a group commit, and other payments wait for no more than that."""
 _RIVAL_POLL_S = 0.05
-
-
-class Approval(NamedTuple):
-    """The proposal that the current call carries out."""
-
-    proposed_after: int
-    """The newest sequence number at the time of the proposal."""
-    is_finishing: bool
-    """Whether an earlier run of the proposal was interrupted."""
-
-
-current_approval: ContextVar[Approval | None] = ContextVar("current_approval", default=None)
 
 _Effect = tuple[str, int]
 """The account and the amount of a deposit or a withdrawal."""

@@ -1,32 +1,17 @@
-"""Gathers the records and balances for `nodes.core.closed_loop.batches`, and describes a proposed batch."""
+"""Gathers the records and balances for `nodes.core.closed_loop.batches`."""
 
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from functools import partial
 
-from interbank.sanitize import quote
-from interbank.v1 import proposal_pb2
-from interbank.v1.funding_pb2 import RunBatchRequest
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE
-from nodes.core.closed_loop.batches import (
-    Batch,
-    Funds,
-    Progress,
-    account_of,
-    describe_largest,
-    is_final_decline,
-    shorten,
-)
+from nodes.core.closed_loop.batches import Batch, Funds, account_of, shorten
 from nodes.core.models import Decision, Kind
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.funding.attempts import Series, has_row_id, read_series, scan_committed
-from nodes.gateway.services.funding.codec import parse_batch, parse_run, parse_whole_balances
-from nodes.gateway.services.funding.payouts import check_payout
-from nodes.presentation.cautions import WARNING_LABEL
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, Unavailable, idempotency_conflict
 from nodes.storage.copy import pages
 
@@ -142,82 +127,3 @@ async def _read_funds(connection: BankConnection, users: Collection[str]) -> dic
             break
         read_until = following[-1].account.partition("@")[0]
     return funds
-
-
-async def describe_batch(
-    request: RunBatchRequest, engine: PaymentEngine, currency: str
-) -> tuple[str, list[tuple[str, str]]]:
-    """Return the title and the details of a proposed batch. Raises `RpcError` if the batch would be refused."""
-    batch = parse_run(request, currency)
-    await match_batch(engine, batch)
-    refuse_contradictions(batch)
-    owed_minor = await check_payout(engine, batch) if batch.window else {}
-    rows, left = [it.row for it in batch.rows], [it.row for it in batch.rows if it.is_left]
-    total = batch.money(sum(row.amount_minor for row in rows))
-    noun = "stalls" if batch.window else "accounts"
-    accounts = f"{len(batch.by_account):,} {noun}" if len(batch.by_account) > 1 else rows[0].account
-    details = [
-        ("Deposits" if batch.kind is Kind.DEPOSIT else "Withdrawals", f"{len(rows):,}"),
-        ("Total", total),
-        ("Largest sum", describe_largest(((row.account, row.amount_minor) for row in left), currency)),
-    ]
-    if done_minor := sum(progress.row.amount_minor for progress in batch.rows if progress.is_done):
-        details.append(("Completed earlier", f"{batch.money(done_minor)}, which is not moved again"))
-    if whole_balances := parse_whole_balances(request):
-        details.append(("Whole balances", f"{len(whole_balances):,}. Money that arrives later is not withdrawn."))
-    for account in sorted(whole_balances):
-        batch.mark_whole_balance(account)
-    await preview_batch(engine, batch)
-    # The console proposes no list that has errors, but an operator can also call the gateway directly.
-    warnings = batch.limit([progress.error for progress in batch.rows if progress.error]) + batch.list_warnings()
-    if batch.window:
-        warnings += batch.limit(
-            [
-                f"{row.account} is owed {batch.money(owed_minor[row.account])}, but is paid only"
-                f" {batch.money(row.amount_minor)}: the rest is included in the next window's payout"
-                for row in left
-                if row.amount_minor < owed_minor[row.account]
-            ]
-        )
-        title = f"Pay out {total} to {accounts} for window {batch.window}"
-        details.append(("Effect", "Each stall is paid once for this window, and no more than it is owed."))
-    else:
-        reasons = list(dict.fromkeys(row.reason for row in rows))
-        title = f"Deposit {total} into" if batch.kind is Kind.DEPOSIT else f"Withdraw {total} from"
-        title += f" {accounts}" + (f": {reasons[0]}" if len(reasons) == 1 else "")
-        scope = "whichever batches contain it" if batch.row_ids else "however often this batch is repeated"
-        effect = f"Each row moves its money once, {scope}."
-        if batch.kind is Kind.WITHDRAWAL:
-            effect += " This is an uploaded list and not a window's payout, so nobody has checked what is owed."
-        details += [("Batch", quote(request.batch.key)), ("Effect", effect), ("Reason", shorten(reasons))]
-    return title, details + [(WARNING_LABEL, warning) for warning in warnings]
-
-
-async def list_batch_steps(
-    request: RunBatchRequest, engine: PaymentEngine, proposed_after: int
-) -> list[proposal_pb2.ProposalStep]:
-    """Return one step for each row of a proposed batch, in the same order. See `is_final_decline`."""
-    batch = parse_batch(request.batch, currency="")  # Only the checks of a preview need the currency.
-    await match_batch(engine, batch)
-    names = await read_owner_names(engine, batch.by_account)
-
-    def to_step(progress: Progress) -> proposal_pb2.ProposalStep:
-        row, state, note = progress.row, proposal_pb2.STEP_STATE_LEFT, progress.error or progress.row.reason
-        if progress.is_done:
-            state = proposal_pb2.STEP_STATE_DONE
-        elif progress.decision and not progress.error:
-            why = progress.decision.reason.name.capitalize().replace("_", " ")
-            if is_final_decline(progress.decision, proposed_after):
-                state, note = proposal_pb2.STEP_STATE_DECLINED, why
-            else:
-                note += f" · Last attempt: {why}"
-        return proposal_pb2.ProposalStep(
-            action=batch.kind.name.capitalize(),
-            account=row.account,
-            name=names.get(row.account, ""),
-            amount_minor=row.amount_minor,
-            note=note,
-            state=state,
-        )
-
-    return [to_step(progress) for progress in batch.rows]

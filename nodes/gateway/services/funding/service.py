@@ -8,11 +8,13 @@ from interbank.v1 import funding_pb2_grpc
 from nodes.core.closed_loop.batches import Progress
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.people import read_owner_names
+from nodes.gateway.services.funding import actions
 from nodes.gateway.services.funding.codec import add_rows, parse_batch, parse_run, results_to_proto
-from nodes.gateway.services.funding.funder import Funder, current_approval
+from nodes.gateway.services.funding.funder import Funder
 from nodes.gateway.services.funding.payouts import check_payout
 from nodes.gateway.services.funding.preview import match_batch, preview_batch
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
+from nodes.gateway.services.proposals.action import current_approval, runs
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import invalid_fields
 
@@ -53,6 +55,7 @@ class FundingService(funding_pb2_grpc.FundingServiceServicer):
             results = await self._encode(batch.rows[part], rows[part])
             yield pb.PreviewLargeBatchResponse(results=results, warnings=warnings[part])
 
+    @runs(actions.RUN_BATCH)
     async def RunBatch(self, request: pb.RunBatchRequest, context: Context) -> pb.RunBatchResponse:
         """Order the rows that have not been committed yet."""
         batch, actor = parse_run(request, self._currency), actor_of(current_caller(), request.actor)

@@ -17,13 +17,7 @@ from nodes.common.clock import clock
 from nodes.common.failpoints import failpoint
 from nodes.common.scheduling.read_scheduler import QueueFull
 from nodes.core.coordinator import PendingAttempt
-from nodes.core.heuristic import (
-    AttemptState,
-    InDoubtStatus,
-    Resolution,
-    ResolutionError,
-    heuristic_decision,
-)
+from nodes.core.heuristic import AttemptState, InDoubtStatus, Resolution, ResolutionError, heuristic_decision
 from nodes.core.history.records import Recovery
 from nodes.core.kinds import GATEWAY_ONLY
 from nodes.core.ledger import Hold, counterparty_bank
@@ -43,6 +37,7 @@ from nodes.gateway.banks.snapshots import SnapshotUnavailable
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.services.operations import actions
 from nodes.gateway.services.operations.figures import Figures
 from nodes.gateway.services.operations.in_doubt import (
     OPERATOR_RETRY_AFTER_S,
@@ -60,6 +55,7 @@ from nodes.gateway.services.payments.views import (
     find_merchant_names,
     find_person_names,
 )
+from nodes.gateway.services.proposals.action import runs
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, Unavailable, invalid_fields
 from nodes.rpc.interceptors.base import current_call
@@ -365,6 +361,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             raise Unavailable(str(error), retry_after_s=OPERATOR_RETRY_AFTER_S) from error
         return pb.RetryInDoubtResponse(requested=response.requested, decided=response.decided)
 
+    @runs(actions.RESOLVE_IN_DOUBT)
     async def ResolveInDoubt(
         self, request: pb.ResolveInDoubtRequest, context: Context
     ) -> pb.ResolveInDoubtResponse:

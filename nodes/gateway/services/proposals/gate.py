@@ -1,59 +1,39 @@
 """Determines which operator calls require a second approver, and intercepts those calls.
 
-In a cluster that requires a second approver, a call is handled as follows:
+In a cluster that requires a second approver, the first row that applies to a call decides:
 
     If the call                                                 then it
-    is made with the operator's certificate                     runs
     is also allowed for auditors                                runs
     has ``one_operator_suffices`` in its access rule            runs
-    only freezes an account, or only suspends a user's access   runs
-    secures a user                                              locks the user, and then waits
-    could let the caller log in as another operator             is refused (`refuse_operator_change`)
-    is any other call, even to a newly added method             waits (`nodes.gateway.services.proposals.service`)
+    has no `Action`                                             is refused
+    is made with the operator's certificate                     runs
+    is protective, such as a freeze                             runs
+    repeats a request that has already run                      runs, and only reports the result
+    is any other call                                           waits as a proposal
 
-In any cluster, an operator who has a passkey must first confirm the calls in the last four rows with it.
+In any cluster, an operator who has a passkey must first confirm a protective call, or one that would wait.
 """
 
 from collections.abc import Awaitable, Callable
+from enum import Enum, auto
 from functools import cache
 
 import grpc
 from google.protobuf.message import Message
 
-from interbank.names import fold_user, split_account
 from interbank.v1 import access_pb2
-from interbank.v1.account_pb2 import ChangeAccountRequest, ReversePaymentRequest
-from interbank.v1.admin_pb2 import (
-    AddUserRequest,
-    ChangeUserRequest,
-    OffboardUserRequest,
-    RevokeUserMandateRequest,
-    SecureUserRequest,
-)
-from interbank.v1.api_key_pb2 import RevokeUserApiKeyRequest
-from interbank.v1.bank_statement_pb2 import ResolveTransferRequest
-from interbank.v1.operator_pb2 import ResolveInDoubtRequest
-from interbank.v1.payment_pb2 import TRANSACTION_KIND_FREEZE
-from interbank.v1.settlement_pb2 import CloseWindowRequest, SettleWindowRequest
 from nodes.core.roles import Role
-from nodes.core.users.registry import User
-from nodes.rpc.errors import FailedPrecondition
-from nodes.rpc.interceptors.base import Call, Interceptor, MethodHandler, Proceed, find_method, require_decoded
+from nodes.gateway.services.proposals.action import Action, Request, Scope
+from nodes.rpc.context import Caller
+from nodes.rpc.interceptors.base import Call, Interceptor, MethodHandler, Proceed, find_method
 
-_PROTECTIVE_FIELDS = frozenset({"name", "actor", "reason", "idempotency_key", "end_sessions"})
-"""A `ChangeUserRequest` that has only these, or also disables the user, gives nobody any access."""
-_FIELDS_WITHOUT_CREDENTIALS = frozenset(
-    {
-        "operator_password",
-        "role",
-        "limits",
-        "remove_per_payment_limit",
-        "remove_per_day_limit",
-        "accounts",
-        "remove_merchant",
-    }
-)
-"""The other fields of a `ChangeUserRequest` that may concern an operator. A new field is refused by default."""
+
+class Verdict(Enum):
+    """What happens to a call that the gate has not refused."""
+
+    RUN = auto()
+    REPEAT = auto()
+    PROPOSE = auto()
 
 
 @cache
@@ -66,62 +46,25 @@ def may_need_approval(method: str) -> bool:
     )
 
 
-def needs_approval(call: Call) -> bool:
-    """Return whether an authenticated call needs a second operator in a cluster that requires one."""
-    principal = call.authenticated_caller.principal
-    if principal is None or principal.role != Role.OPERATOR or not may_need_approval(call.method):
-        return False
-    return not is_protective(require_decoded(call.request))
+def is_operators_session(caller: Caller) -> bool:
+    """Return whether an operator has logged in, as opposed to calling with the operator's certificate."""
+    return caller.principal is not None and caller.principal.role == Role.OPERATOR
 
 
-def is_protective(request: Message) -> bool:
-    """Return whether a request only freezes an account, or only suspends a user's access."""
-    if isinstance(request, ChangeAccountRequest):
-        return request.kind == TRANSACTION_KIND_FREEZE
-    return isinstance(request, ChangeUserRequest) and not _unprotective_fields(request)
-
-
-def _unprotective_fields(request: ChangeUserRequest) -> set[str]:
-    fields = {field.name for field, _ in request.ListFields()} - _PROTECTIVE_FIELDS
-    return fields - {"is_disabled"} if request.is_disabled else fields
-
-
-def refuse_operator_change(request: AddUserRequest | ChangeUserRequest, user: User | None) -> None:
-    """Raise `FailedPrecondition` if a request creates, promotes or enables an operator, or sets their credentials.
-
-    ``user`` is the current record of the user that the request refers to. A second approval would not make such a
-    request safe, because the proposer would know the new password and could then accept their own proposals.
-    """
-    is_refused = request.role == access_pb2.ROLE_OPERATOR
-    if isinstance(request, ChangeUserRequest) and user and user.role == Role.OPERATOR:
-        is_refused |= not _unprotective_fields(request) <= _FIELDS_WITHOUT_CREDENTIALS
-    if is_refused:
-        raise FailedPrecondition(
-            "this cluster requires a second approver, so the console cannot create, promote or enable an operator,"
-            " or change an operator's credentials: use `cluster user` with the operator's certificate"
-        )
-
-
-def subject_of(request: Message) -> str:  # noqa: PLR0911 - one return for each kind of subject
-    """Return the name of what a request changes, such as "the account bob@HDFC". The request may be invalid."""
-    match request:
-        case ChangeAccountRequest():
-            return f"the account {'@'.join(split_account(request.account) or ())}"
-        case AddUserRequest() | ChangeUserRequest() | SecureUserRequest() | OffboardUserRequest():
-            return f"the user {fold_user(request.name)}"
-        case ReversePaymentRequest():
-            return f"the payment {request.original_id}"
-        case ResolveTransferRequest():
-            return f"the bank transfer {request.id}"
-        case RevokeUserApiKeyRequest():
-            return f"the API key {request.id}"
-        case RevokeUserMandateRequest():
-            return f"the mandate {request.mandate_id}"
-        case CloseWindowRequest() | SettleWindowRequest():
-            return f"window {request.number}"
-        case ResolveInDoubtRequest():
-            return f"the transaction {request.transaction.payment_id.hex()} of {request.transaction.payer}"
-    return ""
+async def decide(action: Action[Request], request: Request, scope: Scope) -> Verdict:
+    """Return what happens to a call of an operator's session. Raises `RpcError`, such as `PasskeyRequired`."""
+    caller, registry = scope.call.authenticated_caller, scope.access.registry
+    assert caller.principal is not None
+    has_passkey, is_protective = caller.principal.needs_passkey, action.is_protective(request)
+    await action.admit(request, scope)
+    if not (registry.second_approver or has_passkey):
+        return Verdict.RUN
+    # A repeat changes nothing, so an approver must never be shown it as a change.
+    if not is_protective and await action.is_repeat(request, scope):
+        return Verdict.REPEAT
+    if has_passkey and not action.asks_for_passkey(request):
+        scope.access.step_up.confirm_request(caller, request)
+    return Verdict.PROPOSE if registry.second_approver and not is_protective else Verdict.RUN
 
 
 class ApprovalGate(Interceptor):

@@ -12,10 +12,11 @@ backup, and every recovery deletes them, because an older row may belong to a pr
 
 import hmac
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from hashlib import sha256
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -32,7 +33,7 @@ from nodes.core.users.registry import User
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import RunQuery
 from nodes.gateway.registry.live import LiveRegistry
-from nodes.gateway.services.proposals.gate import subject_of
+from nodes.gateway.services.proposals.action import Action, Row
 from nodes.rpc.context import Caller, Principal
 from nodes.rpc.interceptors.base import find_method
 from nodes.storage.gateway_changes import GatewayChanges, ProposalRow, RowChange
@@ -83,12 +84,13 @@ class _Stored(Struct):
     """Release 3.1.0 did not store this field."""
 
 
-@dataclass(slots=True)
+@dataclass
 class Held:
     """A proposal, and the call that it holds. ``basis`` describes the user whose access it changes, if any."""
 
     proposal: pb.Proposal
     method: str
+    action: Action[Any]
     request: Message
     origin: Origin
     basis: Basis | None
@@ -105,7 +107,12 @@ class Held:
     @property
     def subject(self) -> str:
         """The name of what the request changes, which may be empty."""
-        return subject_of(self.request)
+        return self.action.subject(self.request)
+
+    @cached_property
+    def effect(self) -> object:
+        """A value that is equal for proposals that may be duplicates of each other."""
+        return self.method, self.subject, self.action.effect(self.request)
 
     @property
     def is_waiting(self) -> bool:
@@ -146,11 +153,19 @@ class ProposalStore:
     Change a proposal only within `query`, and only through this class or followed by `update`.
     """
 
-    def __init__(self, query: RunQuery, registry: LiveRegistry, secret: bytes, now_s: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        query: RunQuery,
+        registry: LiveRegistry,
+        actions: Mapping[type[Message], Row],
+        secret: bytes,
+        now_s: Callable[[], float],
+    ) -> None:
         self.held: dict[str, Held] = {}
         """By ID, oldest first."""
         self._query = query
         self._registry = registry
+        self._actions = actions
         self._cipher = AESGCM(hmac.digest(secret, b"interbank proposals", "sha256"))
         self._now_s = now_s
         self._unsaved: set[str] = set()
@@ -293,10 +308,12 @@ class ProposalStore:
         proposal = pb.Proposal.FromString(stored.proposal)
         if stored.proposed_after is None:
             stored.proposed_after = await _find_sequence_at(proposal.proposed_at.ToMicroseconds(), state)
+        request_type = GetMessageClass(find_method(stored.method).input_type)
         return Held(
             proposal,
             stored.method,
-            GetMessageClass(find_method(stored.method).input_type).FromString(stored.request),
+            self._actions[request_type].action,
+            request_type.FromString(stored.request),
             stored.origin,
             stored.basis,
             stored.proposer_changed_at_us,

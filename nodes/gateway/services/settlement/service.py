@@ -18,6 +18,8 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.payments.lookup import find_window
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
+from nodes.gateway.services.proposals.action import runs
+from nodes.gateway.services.settlement import actions
 from nodes.gateway.services.settlement.accounts import list_window_accounts
 from nodes.gateway.services.settlement.balances import read_balances
 from nodes.gateway.services.settlement.codec import validate_number_and_actor, validate_settlement
@@ -62,6 +64,7 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         """Return one page of the accounts' balances, credits and debits in a settlement window."""
         return await list_window_accounts(self._engine, request)
 
+    @runs(actions.CLOSE_WINDOW)
     async def CloseWindow(self, request: pb.CloseWindowRequest, context: Context) -> pb.CloseWindowResponse:
         """Close a settlement window if it is still open."""
         caller = current_caller()
@@ -81,6 +84,7 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         window, replayed = await self._engine.query(close)
         return pb.CloseWindowResponse(window=window, replayed=replayed)
 
+    @runs(actions.SETTLE_WINDOW)
     async def SettleWindow(self, request: pb.SettleWindowRequest, context: Context) -> pb.SettleWindowResponse:
         """Clear the window's remaining debts at the banks, and record the window as settled if none remains.
 

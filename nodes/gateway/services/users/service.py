@@ -27,14 +27,7 @@ from nodes.core.users import registry as rules
 from nodes.core.users.api_keys import KeyStatus
 from nodes.core.users.enrolment import NAMES_MAX
 from nodes.core.users.providers import STAFF, Provider, is_url
-from nodes.core.users.registry import (
-    APPLY_REASON,
-    Bank,
-    DeclaredUser,
-    RegistryChange,
-    RegistryError,
-    User,
-)
+from nodes.core.users.registry import APPLY_REASON, Bank, DeclaredUser, RegistryChange, RegistryError, User
 from nodes.gateway.access import Access
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.batch import GatewayState
@@ -57,8 +50,8 @@ from nodes.gateway.services.member_banks.codec import banks_from_proto, provider
 from nodes.gateway.services.member_banks.retirement import Retirement
 from nodes.gateway.services.payments.request_codec import parse_mandate_id
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
-from nodes.gateway.services.proposals.gate import is_protective, refuse_operator_change
-from nodes.gateway.services.users import codec
+from nodes.gateway.services.proposals.action import runs
+from nodes.gateway.services.users import actions, codec
 from nodes.gateway.services.users.codec import USERS_PAGE
 from nodes.gateway.services.users.task_progress import (
     describe_task,
@@ -329,6 +322,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
 
     # -- single users -----------------------------------------------------------
 
+    @runs(actions.ADD_USER)
     async def AddUser(self, request: pb.AddUserRequest, context: Context) -> pb.AddUserResponse:
         """Create a user. The name must not belong to any existing or former user."""
         caller, why, name = current_caller(), _parse_why(request), parse_name(request.name)
@@ -500,6 +494,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                         " omit the balance, and fund the account at the bank"
                     )
 
+    @runs(actions.CHANGE_USER)
     async def ChangeUser(self, request: pb.ChangeUserRequest, context: Context) -> pb.ChangeUserResponse:
         """Update the fields of a user that are set in the request."""
         caller, why, name = current_caller(), _parse_why(request), parse_name(request.name)
@@ -520,7 +515,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         if request.remove_passkeys:
             check_field("remove_passkeys", bool(password_hashes), "requires a new password in the same request")
             fields["passkeys"] = ()
-        if not is_protective(request):
+        if not actions.CHANGE_USER.is_protective(request):
             await self._authenticate_afresh(caller, request, context)
         await self._require_openable(name, accounts)
 
@@ -551,7 +546,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             ):
                 return old, None, use
             if caller.approver:  # The user may have become an operator since the proposal was checked.
-                refuse_operator_change(request, old)
+                actions.refuse_operator_change(request, old)
             if caller.principal:  # the operator's certificate is the way back in when the provider fails
                 self._require_staff_provider(old, new)
             self._access.authenticator.require_current(caller)
@@ -578,6 +573,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             return rules.lock(user, clock.now_us())
         return rules.set_disabled(user, request.is_disabled)
 
+    @runs(actions.SECURE_USER)
     async def SecureUser(self, request: pb.SecureUserRequest, context: Context) -> pb.SecureUserResponse:
         """Revoke a user's credentials, and then the mandates and payment requests created with them."""
         caller, why, name = current_caller(), _parse_why(request), parse_name(request.name)
@@ -613,6 +609,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         response.user.CopyFrom(described)
         return response
 
+    @runs(actions.OFFBOARD_USER)
     async def OffboardUser(self, request: pb.OffboardUserRequest, context: Context) -> pb.OffboardUserResponse:
         """Let a customer leave with the money in their accounts."""
         why = _parse_why(request)
@@ -631,6 +628,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         page = await self._engine.read(partial(list_mandates, query, name, BY_OPERATOR))
         return pb.ListUserMandatesResponse(mandates=page.mandates, next_page_token=page.next_page_token)
 
+    @runs(actions.REVOKE_MANDATE)
     async def RevokeUserMandate(
         self, request: pb.RevokeUserMandateRequest, context: Context
     ) -> pb.RevokeUserMandateResponse:

@@ -17,11 +17,11 @@ from nodes.core.closed_loop.top_up import reference_of
 from nodes.core.models import Reason, VoteKind
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.accounts.service import AccountService
+from nodes.gateway.services.bank_statements.actions import IMPORT_STATEMENT, RESOLVE_TRANSFER
 from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.funding.attempts import Series
 from nodes.gateway.services.funding.funder import Funder
-from nodes.gateway.services.proposals.steps import list_steps
-from nodes.gateway.services.proposals.text import describe_request
+from nodes.gateway.services.proposals.action import Scope
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import Unavailable
 from tests.support.gateway.bank_statements import IBAN, give_iban, transfer
@@ -59,6 +59,11 @@ class Office:
         request = request_import(pb.BankStatement(**statement), preview.transfers)
         request.actor = "dave"
         return request
+
+    async def describe(self, request):
+        """Return the title and the details that an approver would read."""
+        action = IMPORT_STATEMENT if isinstance(request, pb.ImportStatementRequest) else RESOLVE_TRANSFER
+        return (await action.describe(request, Scope(self.gateway.engine, self.gateway.access, None)))[:2]
 
     async def upload(self, *entries):
         response = await self.call("ImportStatement", await self.prepare(*entries))
@@ -192,9 +197,11 @@ async def decline(office, *entries):
 async def test_a_new_upload_credits_a_declined_transfer_once_and_tells_the_approver(office):
     await decline(office, ALICE, BOB)
     request = await office.prepare(ALICE, BOB)
-    title, details = await describe_request(request, None, office.gateway.engine, "INR")
+    title, details = await office.describe(request)
     assert all("0.20" in text for text in (title, dict(details)["Warning"]))
-    steps = await list_steps(request, office.gateway.engine, office.gateway.engine.coordinator.last_sequence)
+    steps = await IMPORT_STATEMENT.list_steps(
+        request, office.gateway.engine, office.gateway.engine.coordinator.last_sequence
+    )
     assert [step.state for step in steps] == [proposal_pb2.STEP_STATE_LEFT, proposal_pb2.STEP_STATE_DONE]
     await asyncio.gather(office.call("ImportStatement", request), office.upload(ALICE))
     assert (office.bank.gains(), await office.unmatched()) == ([20, 30], [])
@@ -333,10 +340,7 @@ async def test_an_assignment_that_ignores_a_later_reversal_is_refused(office):
     request = pb.ResolveTransferRequest(
         id=found.id, account="bob@HDFC", reason="why", actor="dave", despite_reversal=True
     )
-    assert (
-        await refusal(describe_request(request, None, office.gateway.engine, "INR"))
-        == "INVALID_ARGUMENT despite_reversal"
-    )
+    assert await refusal(office.describe(request)) == "INVALID_ARGUMENT despite_reversal"
     await office.upload(REVERSAL | {"text": STRANGER["text"], "amount_minor": 7})
     assert await refusal(office.resolve(found, "bob@HDFC")) == "FAILED_PRECONDITION"
     assert (await office.call("ResolveTransfer", request)).transfer.state == State.CREDITED
@@ -371,7 +375,7 @@ async def test_the_preview_foresees_the_declines_for_a_frozen_account_and_the_ce
     preview = await office.call("PreviewStatement", statement={"iban": IBAN, "entries": entries})
     reasons = [Reason.PAYEE_CANNOT_RECEIVE, 0, Reason.BALANCE_LIMIT_EXCEEDED, 0]
     assert [found.reason for found in preview.transfers] == reasons
-    _, details = await describe_request(await office.prepare(*entries), None, office.gateway.engine, "INR")
+    _, details = await office.describe(await office.prepare(*entries))
     assert "0.50" in dict(details)["Likely to be declined"]
 
 
@@ -442,7 +446,7 @@ async def test_the_approver_sees_the_figures_of_the_real_bank_and_is_warned_of_a
     await office.upload(ALICE)
     closing = {"closing_balance_minor": 12345, "closing_currency": "INR", "closing_date": "2027-01-07"}
     request = await office.prepare(transfer("bob"), STRANGER, transfer(day=7, is_credit=False), **closing)
-    title, details = await describe_request(request, None, office.gateway.engine, "INR")
+    title, details = await office.describe(request)
     shown = dict(details)
     for label, figure in {
         "Bank account": IBAN,
@@ -458,7 +462,7 @@ async def test_the_approver_sees_the_figures_of_the_real_bank_and_is_warned_of_a
 
 async def test_the_steps_show_what_is_left(office):
     async def states():
-        steps = await list_steps(request, office.gateway.engine)
+        steps = await IMPORT_STATEMENT.list_steps(request, office.gateway.engine, 0)
         return [proposal_pb2.StepState.Name(step.state).removeprefix("STEP_STATE_") for step in steps]
 
     await office.change_alice(TRANSACTION_KIND_FREEZE)
@@ -495,5 +499,5 @@ async def test_one_operator_alone_can_neither_record_nor_resolve_a_transfer(desk
 async def test_a_proposal_cannot_name_an_account_for_a_transfer_that_it_shows_as_held(office):
     request = await office.prepare(ALICE, REVERSAL)
     request.statement.entries[0].account = "alice@HDFC"
-    refused = await refusal(describe_request(request, None, office.gateway.engine, "INR"))
+    refused = await refusal(office.describe(request))
     assert refused == "INVALID_ARGUMENT statement.entries[0].account"

@@ -7,7 +7,7 @@ import pytest
 from interbank.v1 import funding_pb2 as pb
 from interbank.v1 import proposal_pb2
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, TRANSACTION_KIND_DEPOSIT, TRANSACTION_KIND_FREEZE
-from nodes.gateway.services.proposals.steps import list_steps
+from nodes.gateway.services.funding.actions import RUN_BATCH
 from nodes.rpc.errors import InvalidArgument
 from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.engine import OPERATOR, settle
@@ -33,7 +33,7 @@ async def hdfc(desk, tmp_path):
 
 async def test_a_batch_waits_for_approval_and_its_steps_show_what_a_repeat_completes(desk, hdfc):
     async def states():
-        return [step.state for step in await list_steps(request, desk.gateway.engine)]
+        return [step.state for step in await RUN_BATCH.list_steps(request, desk.gateway.engine, 0)]
 
     async def accept(proposal):
         return (await desk.call(desk.olga, "AcceptProposal", id=proposal.id)).proposal.state

@@ -11,6 +11,7 @@ from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.common.tasks import cancel_all
 from nodes.core.models import Kind
 from nodes.gateway.auth.passkeys import PasskeyRequired
+from nodes.gateway.services.accounts.actions import CHANGE_ACCOUNT
 from nodes.gateway.services.proposals.gate import may_need_approval
 from nodes.gateway.services.proposals.store import LIFETIME_S
 from nodes.recovery.access import end_sessions
@@ -136,7 +137,7 @@ async def test_the_steps_are_read_anew_each_time(desk, monkeypatch):
         is_done = await desk.transactions()
         return [pb.ProposalStep(account=request.account, state=pb.STEP_STATE_DONE if is_done else None)]
 
-    monkeypatch.setattr("nodes.gateway.services.proposals.service.list_steps", list_steps)
+    monkeypatch.setitem(vars(CHANGE_ACCOUNT), "list_steps", list_steps)
     proposal = await desk.propose("ChangeAccount", **DEPOSIT)
     assert (await get(desk, proposal)).steps == [pb.ProposalStep(account="bob@HDFC")]
     await desk.accept(proposal)

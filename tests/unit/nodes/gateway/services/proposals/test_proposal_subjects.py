@@ -101,3 +101,30 @@ async def test_a_deposit_at_another_bank_or_a_day_later_and_a_withdrawal_are_no_
             clock, "now_us", lambda hours=hours: made.decided_at.ToMicroseconds() + hours * 3600 * 10**6
         )
         assert (await newest(desk)).duplicate_transaction_ids == duplicates
+
+
+def batch(key, amount_minor):
+    rows = [{"account": "bob@HDFC", "amount_minor": amount_minor, "reason": "why"}]
+    return {"batch": {"kind": Kind.DEPOSIT, "key": key, "rows": rows}}
+
+
+@pytest.mark.parametrize(
+    ("method", "first", "other", "same"),
+    [
+        ("ChangeAccount", form(), form(amount_minor=1), form(memo="again")),
+        ("RunBatch", batch("may", 5), batch("june", 6), batch("july", 5)),
+        (
+            "ChangeUser",
+            {"name": "bob", "limits": {"per_day_minor": 1}, **AS_DAVE},
+            {"name": "bob", "invite": True, **AS_DAVE},
+            {"name": "BOB", "limits": {"per_day_minor": 2}, "idempotency_key": "form", **AS_DAVE},
+        ),
+    ],
+)
+async def test_a_duplicate_is_recognized_by_its_request_even_if_an_earlier_release_worded_it(
+    desk, method, first, other, same
+):
+    earlier = await desk.propose(method, **first)
+    desk.proposals._store.held[earlier.id].proposal.title = "Other words"
+    assert not (await desk.propose(method, **other)).duplicate_proposal_ids
+    assert (await desk.propose(method, **same)).duplicate_proposal_ids == [earlier.id]

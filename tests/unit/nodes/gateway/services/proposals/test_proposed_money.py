@@ -210,7 +210,8 @@ async def test_a_payout_of_3_1_0_is_finished_although_its_declined_stall_was_pai
     await office.change(ALICE, Kind.UNFREEZE)
     await office.change(ALICE, Kind.WITHDRAWAL, 500)
     await office.restart()
-    assert states_of(await office.accept(proposal)) == [DECLINED, DONE]
+    finished = await office.accept(proposal)
+    assert (states_of(finished), finished.payout_window) == ([DECLINED, DONE], 1)
     assert [bank.gains() for bank in office.banks] == [[0, 0], [0, 0]]
 
 

@@ -3,7 +3,6 @@
 import asyncio
 import re
 from functools import partial
-from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import pytest
@@ -11,28 +10,21 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.json_format import ParseDict
 from google.protobuf.message_factory import GetMessageClass
 
-from interbank.v1 import access_pb2, admin_pb2, bank_pb2
+from interbank.v1 import access_pb2, admin_pb2
 from interbank.v1 import proposal_pb2 as pb
 from interbank.v1.operator_pb2 import GetStatusResponse
-from interbank.v1.payment_pb2 import (
-    TRANSACTION_KIND_FREEZE,
-    TRANSACTION_KIND_PAYMENT,
-    TRANSACTION_KIND_WITHDRAWAL,
-)
+from interbank.v1.payment_pb2 import TRANSACTION_KIND_FREEZE, TRANSACTION_KIND_WITHDRAWAL
 from nodes.core.closed_loop.short_references import short_reference
-from nodes.core.mandates import format_mandate_id
 from nodes.core.models import Reason, VoteKind
 from nodes.core.roles import Role
 from nodes.core.totals import Flow
+from nodes.gateway.services.accounts.service import AccountService
+from nodes.gateway.services.proposals.action import collect_rows
 from nodes.gateway.services.proposals.gate import may_need_approval
-from nodes.gateway.services.proposals.service import (
-    WAITING_PER_OPERATOR_MAX,
-    AwaitingApproval,
-)
+from nodes.gateway.services.proposals.service import WAITING_PER_OPERATOR_MAX, AwaitingApproval
 from nodes.gateway.services.proposals.store import LIFETIME_S
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
-from tests.support.gateway.api_keys import Keys
-from tests.support.gateway.calling import Services, payment
+from tests.support.gateway.action_examples import Refused, load_examples
 from tests.support.gateway.desk import AS_DAVE, DEPOSIT, KNOWN_HASH, METHODS, path_of
 from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.engine import OPERATOR
@@ -55,6 +47,24 @@ def test_these_are_all_the_changes_that_one_operator_can_make_alone():
         *("RetryInDoubt", "AuthorizeChaos"),
         *("AcceptProposal", "RejectProposal"),
     }
+
+
+async def test_every_method_that_may_need_approval_runs_an_action_for_its_own_request(desk):
+    declared = {kind.DESCRIPTOR: row.method.__name__ for kind, row in collect_rows(desk.services).items()}
+    assert declared == {
+        method.input_type: name for name, method in METHODS.items() if may_need_approval(path_of(name))
+    }
+
+
+@pytest.mark.parametrize("second_approver", [True, False])
+async def test_a_method_without_an_action_neither_runs_nor_waits(desk, monkeypatch, second_approver):
+    monkeypatch.delattr(AccountService.ChangeAccount, "action")
+    await desk.require(second_approver=second_approver)
+    await desk.restart()
+    for caller in desk.dave, OPERATOR:
+        with pytest.raises(FailedPrecondition):
+            await desk.call(caller, "ChangeAccount", **DEPOSIT, actor="root")
+    assert (await desk.states(), await desk.transactions()) == ([], [])
 
 
 async def test_a_deposit_runs_once_as_proposed_and_under_both_names(desk):
@@ -297,99 +307,6 @@ async def test_only_an_apply_that_says_so_turns_the_setting_off_which_cancels_th
 
 WITHOUT_EFFECT = {"actor", "operator_password", "idempotency_key", "is_pending", "line"}
 """The gateway replaces the actor, drops the password, and only compares the key. It ignores the rest."""
-REFUSED = object()
-MISMATCHED = {
-    "ReversePayment": {"original_id": str(uuid4())},
-    "RevokeUserApiKey": {"user": "eve", "id": "key_0"},
-    "RevokeUserMandate": {"user": "eve", "mandate_id": format_mandate_id((uuid4().bytes, "alice"))},
-    "CloseWindow": {"number": 4},
-}
-"""Values with which a request no longer identifies anything, so that it cannot be proposed."""
-_USER_VARIANTS = {
-    "display_name": "Anna Berg",
-    "contact": "anna@campus.example",
-    "role": Role.AUDITOR,
-    "accounts.bank": "HDFC",
-    "accounts.opening_minor": 7,
-    "accounts.iban": REFUSED,
-    "password_hash": REFUSED,
-    "limits.per_payment_minor": 7,
-    "limits.per_day_minor": 7,
-    "merchant.name": "Another shop",
-    "merchant.is_cashier": True,
-    "merchant.origins": ["https://shop.example"],
-    "reason": "another",
-    "subject": "mine",
-}
-_USER = {"invite": True, "accounts": [{"bank": "ICICI"}], "merchant": {"name": "Shop"}, **AS_DAVE}
-EXAMPLES = {
-    "ReversePayment": (
-        {"payment_id": str(uuid4()), "memo": "why"},
-        {"payment_id": str(uuid4()), "memo": "another", "amount_minor": 1},
-    ),
-    "ChangeAccount": (
-        DEPOSIT,
-        {
-            "payment_id": str(uuid4()),
-            "kind": TRANSACTION_KIND_WITHDRAWAL,
-            "account": "bob@ICICI",
-            "amount_minor": 50_001,
-            "currency": "USD",
-            "memo": "another",
-        },
-    ),
-    "RunBatch": (
-        {
-            "batch": {
-                "kind": DEPOSIT["kind"],
-                "key": "may",
-                "rows": [{"account": "bob@HDFC", "amount_minor": 5, "reason": "why"}],
-            }
-        },
-        {
-            "batch.kind": TRANSACTION_KIND_WITHDRAWAL,
-            "batch.key": "june",
-            "batch.rows.account": "bob@ICICI",
-            "batch.rows.amount_minor": 6,
-            "batch.rows.reason": "another",
-            "batch.rows.row_id": "r1",
-            "whole_balance_accounts": ["bob@HDFC"],
-        },
-    ),
-    "AddUser": (
-        _USER | {"name": "new", "role": Role.CUSTOMER},
-        _USER_VARIANTS | {"name": "newer", "invite": None, "float_minor": 7},
-    ),
-    "ChangeUser": (
-        _USER | {"name": "bob"},
-        _USER_VARIANTS
-        | {"name": "alice", "invite": None, "is_disabled": False}
-        | dict.fromkeys(("end_sessions", "remove_merchant"), True)
-        | {"keep_mandates": True, "remove_passkeys": REFUSED, "paid_minor": 7}
-        | dict.fromkeys(("remove_per_payment_limit", "remove_per_day_limit"), True),
-    ),
-    "SecureUser": ({"name": "bob", **AS_DAVE}, {"name": "alice", "reason": "another", "invite": True}),
-    "OffboardUser": (
-        {"name": "bob", "balances": [{"bank": "HDFC"}], "reason": "why"},
-        {"name": "alice", "balances.bank": "ICICI", "balances.amount_minor": 7, "reason": "another"},
-    ),
-    "RevokeUserApiKey": ({"user": "alice", "reason": "why"}, {"reason": "another"}),
-    "RevokeUserMandate": ({"user": "alice", "reason": "why"}, {"reason": "another"}),
-    "CloseWindow": ({"number": 3}, {}),
-    "SettleWindow": ({"number": 1, "reference": "RTGS 1"}, {"number": 2, "reference": "RTGS 2"}),
-    "ResolveInDoubt": (
-        {"bank": "HDFC", "transaction": {"payment_id": "A" * 22, "payer": "bob", "epoch": 1}, "reason": "why"},
-        {
-            "bank": "ICICI",
-            "transaction.payment_id": "B" * 21 + "A",
-            "transaction.payer": "alice",
-            "transaction.epoch": 2,
-            "commit": True,
-            "reason": "another",
-        },
-    ),
-}
-"""For each method, a request in JSON, and another value for each of its fields."""
 
 
 def list_fields(message, prefix=""):
@@ -400,27 +317,8 @@ def list_fields(message, prefix=""):
             yield prefix + field.name
 
 
-async def create_revocable(desk, method):
-    """Create the payment, API key or mandate that ``method`` undoes, and return the field that identifies it."""
-    if method == "ReversePayment":
-        services = Services(desk.enrolling)
-        await desk.gateway.change("alice", accounts=[{"bank": "HDFC"}])
-        await services.connect()
-        services.consents = []
-        return {"original_id": (await services.order("alice", "Pay", **payment())).transaction_id}
-    if method == "RevokeUserApiKey":
-        return {"id": (await Keys(desk.gateway).create()).api_key.id}
-    if method == "RevokeUserMandate":
-        switch = Switch(desk.enrolling)
-        await desk.gateway.change("bob", merchant={"name": "Shop"})
-        await desk.gateway.change("alice", accounts=[{"bank": "HDFC"}])
-        await switch.connect()
-        return {"mandate_id": await switch.grant()}
-    return {}
-
-
 async def test_a_reversal_names_both_parties_to_the_approver_but_no_person_to_the_audit_log(desk):
-    paid = await create_revocable(desk, "ReversePayment")
+    paid = await load_examples()["ReversePayment"].prepare(desk, None)
     await desk.gateway.change("alice", display_name="Alice Quillfeather")
     await desk.gateway.change("bob", merchant={"name": "Shop"})
     proposal = await desk.propose("ReversePayment", payment_id=str(uuid4()), memo="why", **paid)
@@ -431,7 +329,7 @@ async def test_a_reversal_names_both_parties_to_the_approver_but_no_person_to_th
 
 @pytest.mark.parametrize(("available_minor", "warnings"), [(0, 1), (10**9, 0)])
 async def test_the_approver_is_warned_if_the_payee_cannot_cover_a_reversal(desk, available_minor, warnings):
-    paid = await create_revocable(desk, "ReversePayment")
+    paid = await load_examples()["ReversePayment"].prepare(desk, None)
     for connection in desk.gateway.engine.banks.connections.values():
         connection.balances = [{"available_minor": available_minor}]
     proposal = await desk.propose("ReversePayment", payment_id=str(uuid4()), memo="why", **paid)
@@ -446,28 +344,20 @@ def with_field(fields, path, value):
 
 
 SHOWN_AS_STEPS = "ImportStatement", "ResolveTransfer"
-"""test_bank_statements.py tests what the approver reads of these."""
+"""bank_statements/test_service.py tests what the approver reads of these."""
 
 
 @pytest.mark.parametrize(
     "method", [name for name in METHODS if may_need_approval(path_of(name)) and name not in SHOWN_AS_STEPS]
 )
 async def test_every_field_that_takes_effect_changes_what_the_approver_reads(desk, method, monkeypatch):
-    usual, variants = EXAMPLES[method]
-    usual, mismatched = usual | await create_revocable(desk, method), MISMATCHED.get(method, {})
+    assert method in load_examples(), "add an example to action_examples.py among the subject's unit tests"
+    usual, variants, mismatched, prepare = load_examples()[method]
+    usual, mismatched = usual | (await prepare(desk, monkeypatch) if prepare else {}), mismatched or {}
     input_type = METHODS[method].input_type
     assert set(list_fields(input_type)) == {*variants, *mismatched}, (
-        "describe the field in proposal_text.py, and add it here"
+        "describe the field, and add it to the example"
     )
-    for number in (1, 2):
-        await desk.accept(await desk.propose("CloseWindow", number=number))
-    hold = bank_pb2.BankTransaction(
-        debit_account="bob", credit_account="@ICICI/INR", amount_minor=5, currency="INR"
-    )
-    hold.kind = TRANSACTION_KIND_PAYMENT
-    monkeypatch.setattr("nodes.gateway.services.proposals.text.find_prepared", AsyncMock(return_value=hold))
-    monkeypatch.setattr("nodes.gateway.services.proposals.text.check_balances", AsyncMock())
-    monkeypatch.setattr("nodes.gateway.services.proposals.text.require_owed", AsyncMock())
 
     async def read(fields):
         if method.endswith("User"):
@@ -476,19 +366,18 @@ async def test_every_field_that_takes_effect_changes_what_the_approver_reads(des
         await desk.call(desk.dave, "RejectProposal", id=proposal.id)
         return proposal.title, list(proposal.details)
 
-    refused = {"accounts.iban": "DE89370400440532013000", "password_hash": KNOWN_HASH}
     assert await read(usual)
     for path, value in mismatched.items():
         with pytest.raises(NotFound):
             await read(usual | {path: value})
     for path, value in variants.items():
-        fields = with_field(usual, path, refused.get(path, True) if value is REFUSED else value)
+        fields = with_field(usual, path, value.value if isinstance(value, Refused) else value)
         if method == "AddUser" and path in ("subject", "invite"):  # each takes the place of the other
             fields |= {"subject": "mine", "invite": None}
         if path == "float_minor":  # only a cashier has a float
             fields = with_field(fields, "merchant.is_cashier", True)
             assert await read(fields) != await read(fields | {path: 8})
-        elif value is REFUSED:
+        elif isinstance(value, Refused):
             with pytest.raises(InvalidArgument):
                 await read(fields)
         else:

@@ -15,7 +15,7 @@ from nodes.common.tasks import cancel_all
 from nodes.core.models import Kind
 from nodes.core.roles import Role
 from nodes.gateway.services.credentials.revocations import Revoker
-from nodes.gateway.services.proposals.steps import list_steps
+from nodes.gateway.services.proposals.action import collect_rows
 from nodes.gateway.services.users.tasks import UserTasks, after_first_commit
 from nodes.rpc.errors import (
     Aborted,
@@ -95,7 +95,8 @@ async def can_activate(desk, accepted):
 
 async def progress(desk, method, fields):
     """Return the states of a request's steps, which the user's page and the proposal must agree on."""
-    steps = await list_steps(GetMessageClass(METHODS[method].input_type)(**fields), desk.gateway.engine)
+    request = GetMessageClass(METHODS[method].input_type)(**fields)
+    steps = await collect_rows(desk.services)[type(request)].action.list_steps(request, desk.gateway.engine, 0)
     shown = (await desk.gateway.users())[fields["name"]].task.steps
     assert [(step.action, step.state) for step in shown] == [(step.action, step.state) for step in steps]
     return [step.state for step in steps]

@@ -1,4 +1,4 @@
-"""Describes a proposed import of a bank statement, or a proposed resolution of a transfer, for the approver.
+"""The operator's actions on a bank statement and its transfers (`nodes.gateway.services.proposals.action`).
 
 A description is logged, so payers' names and texts appear only in the steps.
 """
@@ -14,6 +14,7 @@ from nodes.bank_statements.transfers import count_and_total, describe_retries, d
 from nodes.core.closed_loop.bank_transfers import State
 from nodes.core.closed_loop.batches import describe_largest, is_final_decline
 from nodes.core.closed_loop.batches import shorten as list_some
+from nodes.core.models import Reason
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
 from nodes.gateway.registry.people import read_owner_names
@@ -28,14 +29,13 @@ from nodes.gateway.services.bank_statements.outcomes import (
     predict_declines,
     read_items,
 )
-from nodes.presentation.cautions import WARNING_LABEL, warn_of_transfer
+from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
+from nodes.presentation.cautions import warn_of_transfer
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument
 
-_Details = list[tuple[str, str]]
 
-
-async def describe_import(request: pb.ImportStatementRequest, engine: PaymentEngine) -> tuple[str, _Details]:
-    """Return the title and the details of an import. Raises `RpcError`."""
+async def _describe_import(request: pb.ImportStatementRequest, scope: Scope) -> Description:
+    engine = scope.engine
     (iban, bank, currency, items, missing, _), due = await match_import(engine, request)
     message = request.statement
     for index, (item, entry) in enumerate(zip(items, message.entries, strict=True)):
@@ -77,7 +77,7 @@ async def describe_import(request: pb.ImportStatementRequest, engine: PaymentEng
     if others := sum(item.state in (State.REVERSAL, State.FOREIGN_CURRENCY) for item in items):
         details.append(("Reversals and foreign currencies", f"{others:,}"))
     if retried := [item.entry.amount_minor for item in due if item.state is State.DECLINED]:
-        details.append((WARNING_LABEL, describe_retries(retried, currency)))
+        details += warn(describe_retries(retried, currency))
     if declines := await predict_declines(engine, bank, due):
         refused = [item for item in due if item.transfer and item.transfer.id in declines]
         cause = "because an account is frozen or closed, or because of the ceiling"
@@ -86,21 +86,18 @@ async def describe_import(request: pb.ImportStatementRequest, engine: PaymentEng
         total = count_and_total([transfer.amount_minor for transfer in missing], currency)
         accounts = {item.account or "no account" for item in await read_items(engine, missing[:MISSING_MAX])}
         warning = f"This statement lacks credits that earlier ones had for these dates: {total}, for"
-        details.append(
-            (WARNING_LABEL, f"{warning} {list_some(sorted(accounts))}. One of them may have been altered.")
-        )
+        details += warn(f"{warning} {list_some(sorted(accounts))}. One of them may have been altered.")
     effect = (
         "Members can spend the money immediately. Before you accept, download the same days from the real bank"
         " yourself, preview that file under Top-ups, and check that it has the same fingerprint."
     )
     amount = format_money(sum(item.entry.amount_minor for item in due), currency)
     title = f"Credit {'up to ' if declines else ''}{amount} from the bank statement of {period}"
-    return title, [*details, ("Effect", effect)]
+    return Description(title, [*details, ("Effect", effect)])
 
 
-async def describe_resolution(request: pb.ResolveTransferRequest, engine: PaymentEngine) -> tuple[str, _Details]:
-    """Return the title and the details of an assignment or a dismissal. Raises `RpcError`."""
-    item, account = await check_resolution(engine, request)
+async def _describe_resolution(request: pb.ResolveTransferRequest, scope: Scope) -> Description:
+    item, account = await check_resolution(scope.engine, request)
     if item.state in (State.CREDITED, State.DISMISSED):
         raise FailedPrecondition("this transfer has already been resolved in this way")
     is_honest = not request.despite_reversal or item.state is State.REVERSED
@@ -125,16 +122,15 @@ async def describe_resolution(request: pb.ResolveTransferRequest, engine: Paymen
     else:
         title = f"Dismiss {subject}"
         details.append(("Effect", "No money moves, and the entry can never be credited. This cannot be undone."))
-    if warning := warn_of_transfer(item.state, item.entry.is_credit):
-        details.append((WARNING_LABEL, warning))
-    return title, [*details, ("Reason", parse_reason(request.reason))]
+    details += warn(warn_of_transfer(item.state, item.entry.is_credit))
+    return Description(title, [*details, ("Reason", parse_reason(request.reason))])
 
 
 def _explain(item: Item) -> str:
     return describe_state(item.state, item.outcome.reason if item.outcome else 0)
 
 
-async def list_import_steps(
+async def _list_import_steps(
     request: pb.ImportStatementRequest, engine: PaymentEngine, proposed_after: int
 ) -> list[ProposalStep]:
     """Return one step for each entry. Progress is polled, so this does not search the accounts."""
@@ -175,7 +171,9 @@ def _is_retried(item: Item, named: str, proposed_after: int) -> bool:
     return item.is_creditable and named == item.account and not is_final_decline(item.outcome, proposed_after)
 
 
-async def list_resolution_steps(request: pb.ResolveTransferRequest, engine: PaymentEngine) -> list[ProposalStep]:
+async def _list_resolution_steps(
+    request: pb.ResolveTransferRequest, engine: PaymentEngine, _: int
+) -> list[ProposalStep]:
     """Return the one step, which shows the payer's name and text beside the name of the member."""
     if (item := await find_item(engine, request.id)) is None:
         return []
@@ -208,3 +206,33 @@ async def _add_names(engine: PaymentEngine, steps: list[ProposalStep]) -> list[P
     for step in steps:
         step.name = names[step.account]
     return steps
+
+
+def _summarize_import(request: pb.ImportStatementRequest) -> object:
+    entries = request.statement.entries
+    dates = sorted(entry.booking_date for entry in entries if entry.is_booked)
+    return sum(entry.amount_minor for entry in entries if entry.account), dates[:1], dates[-1:]
+
+
+def _judge_resolution(response: pb.ResolveTransferResponse) -> Outcome:
+    if not response.transfer.reason:
+        return DONE
+    reason = Reason(response.transfer.reason).name.lower().replace("_", " ")
+    return proposal_pb2.PROPOSAL_STATE_REFUSED, f"the deposit was declined ({reason})"
+
+
+IMPORT_STATEMENT = Action(
+    pb.ImportStatementRequest,
+    subject=lambda _: "",
+    describe=_describe_import,
+    effect=_summarize_import,
+    list_steps=_list_import_steps,
+)
+RESOLVE_TRANSFER = Action(
+    pb.ResolveTransferRequest,
+    subject=lambda request: f"the bank transfer {request.id}",
+    describe=_describe_resolution,
+    effect=lambda request: split_account(request.account),
+    judge=_judge_resolution,
+    list_steps=_list_resolution_steps,
+)

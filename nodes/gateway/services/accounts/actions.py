@@ -1,0 +1,178 @@
+"""The operator's actions on one account or one payment (`nodes.gateway.services.proposals.action`)."""
+
+from functools import partial
+from operator import attrgetter
+
+from interbank.money import fold_currency, format_money
+from interbank.names import format_transaction_id, is_payment_id, split_account
+from interbank.v1 import account_pb2 as pb
+from interbank.v1 import proposal_pb2
+from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, TRANSACTION_KIND_FREEZE
+from nodes.common.clock import clock
+from nodes.core.closed_loop.batches import is_derived_id
+from nodes.core.closed_loop.short_references import short_reference
+from nodes.core.kinds import FROM_BANK, FUNDING
+from nodes.core.models import Kind, Reason, Transaction
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.accounts.reversals import (
+    explain_decline,
+    find_reversal,
+    read_available,
+    read_refundable,
+)
+from nodes.gateway.services.funding.funder import find_made_by_hand, refuse_made_by_hand
+from nodes.gateway.services.payments.operator_orders import parse_change
+from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
+from nodes.gateway.services.users.actions import describe_names, find_user
+from nodes.presentation import cautions
+from nodes.rpc.errors import FailedPrecondition, invalid_fields
+
+_DUPLICATE_AGE_MAX_US = 24 * 3600 * 10**6
+_DUPLICATE_SEARCH_MAX = 100
+_ACCOUNT_CHANGES = {
+    Kind.DEPOSIT: ("Deposit {amount} into {account}", "The account's owner can spend the money immediately."),
+    Kind.WITHDRAWAL: ("Withdraw {amount} from {account}", "The money is taken from the available balance."),
+    Kind.UNFREEZE: ("Unfreeze {account}", "The account can send and receive money again."),
+    Kind.CLOSE: ("Close {account}", "The account can never send or receive money again. This cannot be undone."),
+}
+
+
+async def _refuse_derived_id(request: pb.ChangeAccountRequest | pb.ReversePaymentRequest, _: Scope) -> None:
+    """Raise `InvalidArgument` if a single change would use an ID that the gateway derives for a row or a task.
+
+    The decision under such an ID says that the row is done, and an approver does not see the ID. The certificate
+    is exempt, because the commands of 3.0 use such IDs.
+    """
+    if is_payment_id(request.payment_id) and is_derived_id(request.payment_id):
+        raise invalid_fields(("payment_id", "must not be a version 8 UUID, which is reserved for batches"))
+
+
+async def _is_decided(transaction: Transaction, engine: PaymentEngine) -> bool:
+    # A decision is final, so the RPC can only report it, or refuse the reuse of its ID.
+    return bool(await engine.query(lambda state: state.store.load_decisions([transaction.key])))
+
+
+async def _is_change_decided(request: pb.ChangeAccountRequest, scope: Scope) -> bool:
+    request.currency = fold_currency(request.currency)  # so that a repeat finds its proposal
+    return await _is_decided(parse_change(request), scope.engine)
+
+
+async def _describe_change(request: pb.ChangeAccountRequest, scope: Scope) -> Description:
+    change = parse_change(request)
+    is_credit = change.kind in FROM_BANK
+    account = f"{change.payee}@{change.payee_bank}" if is_credit else f"{change.payer}@{change.payer_bank}"
+    amount = format_money(change.amount_minor, change.currency)
+    title, effect = _ACCOUNT_CHANGES[change.kind]
+    details = [("Account", account), *([("Amount", amount)] if change.amount_minor else []), ("Effect", effect)]
+    fields = proposal_pb2.Proposal(transaction_id=format_transaction_id(*change.key))
+    details += [("Transaction", fields.transaction_id), ("Reason", change.memo)]
+    # Whether it is safe to unfreeze an account depends on who can log in as its owner.
+    owner = await find_user(change.payer, scope.engine) if change.kind is Kind.UNFREEZE else None
+    return Description(title.format(amount=amount, account=account), details, owner, fields)
+
+
+async def _find_duplicates(request: pb.ChangeAccountRequest, engine: PaymentEngine) -> set[str]:
+    """Return the IDs of the recent transactions that had the same effect as a proposed deposit or withdrawal.
+
+    Unlike the list of proposals, the history survives a failover, and includes changes made with the certificate.
+    """
+    if (change := parse_change(request)).kind not in FUNDING:
+        return set()
+    owner = change.payee if change.kind in FROM_BANK else change.payer
+    effect_of = attrgetter("kind", "payer_bank", "amount_minor", "currency")
+    recent = await engine.query(
+        lambda state: state.store.history(owner, state.coordinator.last_sequence + 1, _DUPLICATE_SEARCH_MAX)
+    )
+    return {
+        format_transaction_id(*decision.transaction.key)
+        for decision in recent
+        if decision.is_committed
+        and effect_of(decision.transaction) == effect_of(change)
+        and clock.now_us() - decision.decided_at_us < _DUPLICATE_AGE_MAX_US
+    }
+
+
+async def _refuse_if_made_by_hand(request: pb.ChangeAccountRequest, engine: PaymentEngine) -> None:
+    if (change := parse_change(request)).kind in FUNDING:
+        by_hand = await find_made_by_hand(engine, change.kind)
+        if by_hand and not await _is_decided(change, engine):
+            refuse_made_by_hand(change, by_hand)
+
+
+def _judge_change(response: pb.ChangeAccountResponse) -> Outcome:
+    if response.payment.outcome == OUTCOME_COMMITTED:
+        return DONE
+    reason = Reason(response.payment.reason).name.lower().replace("_", " ")
+    return proposal_pb2.PROPOSAL_STATE_REFUSED, f"the transaction was declined ({reason})"
+
+
+CHANGE_ACCOUNT = Action(
+    pb.ChangeAccountRequest,
+    subject=lambda request: f"the account {'@'.join(split_account(request.account) or ())}",
+    describe=_describe_change,
+    effect=attrgetter("kind", "amount_minor"),
+    outdates_proposals=lambda request: int(request.kind) not in FUNDING,
+    admit=_refuse_derived_id,
+    is_protective=lambda request: request.kind == TRANSACTION_KIND_FREEZE,
+    is_repeat=_is_change_decided,
+    repeat_outdates_proposals=True,
+    recheck=_refuse_if_made_by_hand,
+    judge=_judge_change,
+    find_duplicates=_find_duplicates,
+)
+
+
+async def _is_reversal_decided(request: pb.ReversePaymentRequest, scope: Scope) -> bool:
+    refund, _ = await find_reversal(scope.engine, request)
+    return await _is_decided(refund, scope.engine)
+
+
+async def _describe_reversal(request: pb.ReversePaymentRequest, scope: Scope) -> Description:
+    refund, original = await find_reversal(scope.engine, request)
+    rest_minor = await read_refundable(scope.engine, original)
+    if not rest_minor or refund.amount_minor > rest_minor:
+        raise FailedPrecondition(await explain_decline(scope.engine, original, Reason.EXCEEDS_REFUNDABLE))
+    money = partial(format_money, currency=original.currency)
+    # The remainder can only shrink while the proposal waits.
+    amount = f"up to {money(rest_minor)}" if refund.is_remainder else money(refund.amount_minor)
+    source, target = f"{refund.payer}@{refund.payer_bank}", f"{refund.payee}@{refund.payee_bank}"
+    available_minor = await read_available(scope.engine, original)
+    fields = proposal_pb2.Proposal(transaction_id=format_transaction_id(*refund.key))
+    details = [
+        ("Taken from", source),
+        *await scope.engine.query(partial(describe_names, refund.payer)),
+        ("Returned to", target),
+        *await scope.engine.query(partial(describe_names, refund.payee)),
+        ("Amount", amount),
+        ("Payment", format_transaction_id(*original.key)),
+        ("Reference", short_reference(format_transaction_id(*original.key))),
+        ("Paid", money(original.amount_minor)),
+        ("Already refunded", money(original.amount_minor - rest_minor)),
+        ("Payee has", "An unknown balance" if available_minor is None else f"{money(available_minor)} available"),
+        (
+            "Effect",
+            "The payee is not asked, and this cannot be undone. Both parties see the proposer and the reason.",
+        ),
+        ("Transaction", fields.transaction_id),
+        ("Reason", refund.memo),
+    ]
+    if available_minor is not None:
+        details += warn(cautions.warn_of_shortfall(available_minor, rest_minor, original.currency))
+    return Description(f"Reverse a payment: return {amount} from {source} to {target}", details, None, fields)
+
+
+def _judge_reversal(response: pb.ReversePaymentResponse) -> Outcome:
+    is_committed = response.payment.outcome == OUTCOME_COMMITTED
+    return DONE if is_committed else (proposal_pb2.PROPOSAL_STATE_REFUSED, response.explanation)
+
+
+REVERSE_PAYMENT = Action(
+    pb.ReversePaymentRequest,
+    subject=lambda request: f"the payment {request.original_id}",
+    describe=_describe_reversal,
+    effect=attrgetter("amount_minor"),
+    admit=_refuse_derived_id,
+    is_repeat=_is_reversal_decided,
+    repeat_outdates_proposals=True,
+    judge=_judge_reversal,
+)

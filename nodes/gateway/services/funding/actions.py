@@ -1,0 +1,128 @@
+"""The operator's action that runs a batch or a payout (`nodes.gateway.services.proposals.action`)."""
+
+from interbank.names import split_account
+from interbank.sanitize import quote
+from interbank.v1 import proposal_pb2
+from interbank.v1.funding_pb2 import RunBatchRequest, RunBatchResponse
+from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, OUTCOME_DECLINED
+from nodes.core.closed_loop.batches import (
+    PASSING_REASONS,
+    Progress,
+    describe_largest,
+    is_final_decline,
+    payout_window,
+    shorten,
+)
+from nodes.core.models import Kind, Reason
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.registry.people import read_owner_names
+from nodes.gateway.services.funding.codec import parse_batch, parse_run, parse_whole_balances
+from nodes.gateway.services.funding.payouts import check_payout
+from nodes.gateway.services.funding.preview import match_batch, preview_batch, refuse_contradictions
+from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
+
+
+async def _describe(request: RunBatchRequest, scope: Scope) -> Description:
+    engine, currency = scope.engine, scope.access.currency
+    batch = parse_run(request, currency)
+    await match_batch(engine, batch)
+    refuse_contradictions(batch)
+    owed_minor = await check_payout(engine, batch) if batch.window else {}
+    rows, left = [it.row for it in batch.rows], [it.row for it in batch.rows if it.is_left]
+    total = batch.money(sum(row.amount_minor for row in rows))
+    noun = "stalls" if batch.window else "accounts"
+    accounts = f"{len(batch.by_account):,} {noun}" if len(batch.by_account) > 1 else rows[0].account
+    details = [
+        ("Deposits" if batch.kind is Kind.DEPOSIT else "Withdrawals", f"{len(rows):,}"),
+        ("Total", total),
+        ("Largest sum", describe_largest(((row.account, row.amount_minor) for row in left), currency)),
+    ]
+    if done_minor := sum(progress.row.amount_minor for progress in batch.rows if progress.is_done):
+        details.append(("Completed earlier", f"{batch.money(done_minor)}, which is not moved again"))
+    if whole_balances := parse_whole_balances(request):
+        details.append(("Whole balances", f"{len(whole_balances):,}. Money that arrives later is not withdrawn."))
+    for account in sorted(whole_balances):
+        batch.mark_whole_balance(account)
+    await preview_batch(engine, batch)
+    # The console proposes no list that has errors, but an operator can also call the gateway directly.
+    warnings = batch.limit([progress.error for progress in batch.rows if progress.error]) + batch.list_warnings()
+    if batch.window:
+        warnings += batch.limit(
+            [
+                f"{row.account} is owed {batch.money(owed_minor[row.account])}, but is paid only"
+                f" {batch.money(row.amount_minor)}: the rest is included in the next window's payout"
+                for row in left
+                if row.amount_minor < owed_minor[row.account]
+            ]
+        )
+        title = f"Pay out {total} to {accounts} for window {batch.window}"
+        details.append(("Effect", "Each stall is paid once for this window, and no more than it is owed."))
+    else:
+        reasons = list(dict.fromkeys(row.reason for row in rows))
+        title = f"Deposit {total} into" if batch.kind is Kind.DEPOSIT else f"Withdraw {total} from"
+        title += f" {accounts}" + (f": {reasons[0]}" if len(reasons) == 1 else "")
+        extent = "whichever batches contain it" if batch.row_ids else "however often this batch is repeated"
+        effect = f"Each row moves its money once, {extent}."
+        if batch.kind is Kind.WITHDRAWAL:
+            effect += " This is an uploaded list and not a window's payout, so nobody has checked what is owed."
+        details += [("Batch", quote(request.batch.key)), ("Effect", effect), ("Reason", shorten(reasons))]
+    return Description(title, details + warn(*warnings))
+
+
+async def _list_steps(
+    request: RunBatchRequest, engine: PaymentEngine, proposed_after: int
+) -> list[proposal_pb2.ProposalStep]:
+    """Return one step for each row of a proposed batch, in the same order. See `is_final_decline`."""
+    batch = parse_batch(request.batch, currency="")  # Only the checks of a preview need the currency.
+    await match_batch(engine, batch)
+    names = await read_owner_names(engine, batch.by_account)
+
+    def to_step(progress: Progress) -> proposal_pb2.ProposalStep:
+        row, state, note = progress.row, proposal_pb2.STEP_STATE_LEFT, progress.error or progress.row.reason
+        if progress.is_done:
+            state = proposal_pb2.STEP_STATE_DONE
+        elif progress.decision and not progress.error:
+            why = progress.decision.reason.name.capitalize().replace("_", " ")
+            if is_final_decline(progress.decision, proposed_after):
+                state, note = proposal_pb2.STEP_STATE_DECLINED, why
+            else:
+                note += f" · Last attempt: {why}"
+        return proposal_pb2.ProposalStep(
+            action=batch.kind.name.capitalize(),
+            account=row.account,
+            name=names.get(row.account, ""),
+            amount_minor=row.amount_minor,
+            note=note,
+            state=state,
+        )
+
+    return [to_step(progress) for progress in batch.rows]
+
+
+def _judge(response: RunBatchResponse) -> Outcome:
+    # A declined row has ended, so only interrupted rows leave something to finish.
+    results = response.results
+    committed = sum(result.outcome == OUTCOME_COMMITTED for result in results)
+    declined = sum(it.outcome == OUTCOME_DECLINED and Reason(it.reason) not in PASSING_REASONS for it in results)
+    if left := len(results) - committed - declined:
+        return proposal_pb2.PROPOSAL_STATE_UNCONFIRMED, f"{left:,} of the {len(results):,} rows were not completed"
+    return DONE if committed else (proposal_pb2.PROPOSAL_STATE_REFUSED, "every row was declined")
+
+
+def _summarize(request: RunBatchRequest) -> object:
+    """Leave out the key and the order of the rows, which differ if a list is uploaded again."""
+    batch = request.batch
+    accounts, reasons = {split_account(row.account) for row in batch.rows}, {row.reason for row in batch.rows}
+    total_minor = sum(row.amount_minor for row in batch.rows)
+    return batch.kind, total_minor, len(accounts) if len(accounts) > 1 else accounts, len(reasons) > 1 or reasons
+
+
+RUN_BATCH = Action(
+    RunBatchRequest,
+    subject=lambda _: "",
+    describe=_describe,
+    effect=_summarize,
+    judge=_judge,
+    list_steps=_list_steps,
+    annotate=lambda request: proposal_pb2.Proposal(payout_window=payout_window(request.batch.key)),
+)

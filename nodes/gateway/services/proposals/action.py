@@ -1,0 +1,144 @@
+"""The row with which a subject declares an operator's action, which is an RPC that may need a second approver.
+
+Each subject keeps its rows in its module ``actions``, and marks the method that carries out a row with `runs`.
+"""
+
+import inspect
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from google.protobuf.message import Message
+
+from interbank.v1 import proposal_pb2 as pb
+from nodes.core.users.registry import User
+from nodes.gateway.access import Access
+from nodes.gateway.engine import PaymentEngine
+from nodes.rpc.context import Context
+from nodes.rpc.interceptors.base import Call
+
+Request = TypeVar("Request", bound=Message)
+_Method = TypeVar("_Method")
+
+Detail = tuple[str, str]
+"""The label and the text of one effect of a request."""
+Outcome = tuple[pb.ProposalState.ValueType, str]
+"""The state in which a proposal ends, and its explanation."""
+DONE: Outcome = pb.PROPOSAL_STATE_DONE, ""
+
+
+class PersonalDetail(Detail):
+    """A detail whose text can be erased later, such as a display name. The audit log records only its label."""
+
+
+class WarningDetail(Detail):
+    """A detail that the approver's page makes prominent."""
+
+
+def warn(*texts: str) -> list[Detail]:
+    """Return a warning for each text that is not empty."""
+    return [WarningDetail(("Warning", text)) for text in texts if text]
+
+
+class Description(NamedTuple):
+    """What the approver reads. It shows every field that has an effect, as the RPC will parse that field."""
+
+    title: str
+    details: list[Detail]
+    basis: User | None = None
+    """The user whose access the approver relies on. The proposal is cancelled if that access changes."""
+    fields: pb.Proposal | None = None
+    """Any further fields of the proposal, such as ``transaction_id``."""
+
+
+class Scope(NamedTuple):
+    """The parts of the gateway that an action's functions may use, and the call that has brought the request."""
+
+    engine: PaymentEngine
+    access: Access
+    call: Call
+
+
+class Approval(NamedTuple):
+    """The proposal that the current call carries out."""
+
+    proposed_after: int
+    """The newest sequence number at the time of the proposal."""
+    is_finishing: bool
+    """Whether an earlier run of the proposal was interrupted."""
+
+
+current_approval: ContextVar[Approval | None] = ContextVar("current_approval", default=None)
+
+
+async def _nothing(*_: object) -> Any:
+    """Check nothing, find nothing, and answer no."""
+    return ()
+
+
+@dataclass(frozen=True)
+class Action(Generic[Request]):
+    """What the gate needs to know about one RPC. Every function may raise `RpcError` to refuse the request.
+
+    The functions receive the copy of an operator's request that a proposal stores, with the operator as ``actor``.
+    ``admit``, ``is_repeat`` and ``describe`` may normalize that copy, and must remove any password from it.
+    """
+
+    request_type: type[Request]
+    subject: Callable[[Request], str]
+    """Names what a request changes, such as "the user bob", or is empty. The request may be invalid."""
+    describe: Callable[[Request, Scope], Awaitable[Description]]
+    """Refuses whatever the RPC would refuse, before another operator is asked, and describes the rest."""
+    effect: Callable[[Request], object] = lambda _: None
+    """Two proposals with the same subject and an equal effect are shown as possible duplicates."""
+    outdates_proposals: Callable[[Request], bool] = lambda _: True
+    """Whether running a request cancels the other proposals about its subject."""
+
+    admit: Callable[[Request, Scope], Awaitable[None]] = _nothing
+    """Checks every request of an operator's session, in any cluster, before anything else."""
+    is_protective: Callable[[Request], bool] = lambda _: False
+    """Whether a request only takes access away, so that it must not wait for a second operator."""
+    is_repeat: Callable[[Request, Scope], Awaitable[bool]] = _nothing
+    """Whether a request has already run, so that the RPC can only report the result."""
+    repeat_outdates_proposals: bool = False
+    """Whether ``outdates_proposals`` also applies to a repeat."""
+    asks_for_passkey: Callable[[Request], bool] = lambda _: False
+    """Whether both ``describe`` and the RPC ask for the operator's passkey, so that the gate must not."""
+
+    recheck: Callable[[Request, PaymentEngine], Awaitable[None]] = _nothing
+    """Checks an accepted request each time before it runs."""
+    judge: Callable[[Any], Outcome] = lambda _: DONE
+    """Reads the RPC's response. An RPC can also raise `Unavailable` to say that it has left steps undone."""
+    list_steps: Callable[[Request, PaymentEngine, int], Awaitable[Sequence[pb.ProposalStep]]] = _nothing
+    """Tells from the records how far a request has come. The last argument is `Approval.proposed_after`."""
+    find_duplicates: Callable[[Request, PaymentEngine], Awaitable[Iterable[str]]] = _nothing
+    """Returns the IDs of the recent transactions that had the same effect as a request."""
+    annotate: Callable[[Request], pb.Proposal] = lambda _: pb.Proposal()
+    """Returns the fields of a proposal that are not stored."""
+
+
+class Row(NamedTuple):
+    """An action, and the servicer's method that carries it out."""
+
+    action: Action[Any]
+    method: Callable[[Message, Context], Awaitable[Message]]
+
+
+def runs(action: Action[Any]) -> Callable[[_Method], _Method]:
+    """Return the decorator for the servicer's method that carries out ``action``."""
+
+    def mark(method: _Method) -> _Method:
+        vars(method)["action"] = action
+        return method
+
+    return mark
+
+
+def collect_rows(servicers: Iterable[object]) -> dict[type[Message], Row]:
+    """Return the rows that the servicers have declared, by the type of their requests."""
+    return {
+        method.action.request_type: Row(method.action, getattr(servicer, name))
+        for servicer in servicers
+        for name, method in inspect.getmembers(type(servicer), lambda member: hasattr(member, "action"))
+    }

@@ -1,0 +1,453 @@
+"""The operator's actions on a user (`nodes.gateway.services.proposals.action`)."""
+
+from collections.abc import Iterator
+from functools import partial
+from operator import attrgetter
+
+from interbank.money import format_money
+from interbank.names import fold_user
+from interbank.v1 import access_pb2, proposal_pb2
+from interbank.v1 import admin_pb2 as pb
+from interbank.v1.payment_pb2 import Balance
+from nodes.core.mandates import format_mandate_id
+from nodes.core.roles import Role
+from nodes.core.users.registry import NO_LIMITS, RegistryError, Task, User
+from nodes.gateway.banks.connection import BankConnection, fan_out
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import check_field, parse_name, parse_reason
+from nodes.gateway.registry.idempotency import KeyedRequest, check_key
+from nodes.gateway.registry.live import check_names
+from nodes.gateway.registry.people import load_people
+from nodes.gateway.services.checkout.mandates import find_grant
+from nodes.gateway.services.credentials.revocations import lock_user
+from nodes.gateway.services.payments.request_codec import parse_mandate_id
+from nodes.gateway.services.proposals.action import Action, Description, Detail, PersonalDetail, Scope, warn
+from nodes.gateway.services.users import codec
+from nodes.gateway.services.users.task_progress import (
+    check_balances,
+    list_task_steps,
+    load_owed_minor,
+    load_subject,
+    require_owed,
+    require_own_login,
+)
+from nodes.presentation import cautions
+from nodes.rpc.context import peer_host
+from nodes.rpc.errors import FailedPrecondition, NotFound
+
+_Granting = pb.AddUserRequest | pb.ChangeUserRequest
+_Inviting = _Granting | pb.SecureUserRequest
+
+_PROTECTIVE_FIELDS = frozenset({"name", "actor", "reason", "idempotency_key", "end_sessions"})
+"""A `ChangeUserRequest` that has only these, or also disables the user, gives nobody any access."""
+_FIELDS_WITHOUT_CREDENTIALS = frozenset(
+    {
+        "operator_password",
+        "role",
+        "limits",
+        "remove_per_payment_limit",
+        "remove_per_day_limit",
+        "accounts",
+        "remove_merchant",
+    }
+)
+"""The other fields of a `ChangeUserRequest` that may concern an operator. A new field is refused by default."""
+_ERASURE = (
+    "The user's password and passkeys are erased, the user's API keys, webhook endpoints and granted mandates"
+    " are revoked, and the user's open payment requests are cancelled. This cannot be undone."
+)
+_ROLES = {
+    Role.CUSTOMER: "customer, who pays from their own accounts",
+    Role.OPERATOR: "operator, who can change users and accounts",
+    Role.AUDITOR: "auditor, who can read every user, account and payment",
+}
+
+
+# -- checks ---------------------------------------------------------------------
+
+
+def _unprotective_fields(request: pb.ChangeUserRequest) -> set[str]:
+    fields = {field.name for field, _ in request.ListFields()} - _PROTECTIVE_FIELDS
+    return fields - {"is_disabled"} if request.is_disabled else fields
+
+
+def refuse_operator_change(request: _Granting, user: User | None) -> None:
+    """Raise `FailedPrecondition` if a request creates, promotes or enables an operator, or sets their credentials.
+
+    ``user`` is the current record of the user that the request refers to. A second approval would not make such a
+    request safe, because the proposer would know the new password and could then accept their own proposals.
+    """
+    is_refused = request.role == access_pb2.ROLE_OPERATOR
+    if isinstance(request, pb.ChangeUserRequest) and user and user.role == Role.OPERATOR:
+        is_refused |= not _unprotective_fields(request) <= _FIELDS_WITHOUT_CREDENTIALS
+    if is_refused:
+        raise FailedPrecondition(
+            "this cluster requires a second approver, so the console cannot create, promote or enable an operator,"
+            " or change an operator's credentials: use `cluster user` with the operator's certificate"
+        )
+
+
+async def find_user(name: str, engine: PaymentEngine) -> User | None:
+    """Return the current record of a user, if there is one."""
+    return (await engine.query(lambda state: state.store.registry.load_users([name]))).get(name)
+
+
+async def _is_repeat(request: KeyedRequest, scope: Scope) -> bool:
+    return bool((await scope.engine.query(partial(check_key, request))).earlier)
+
+
+async def _authenticate_afresh(request: _Inviting, password: str, scope: Scope) -> None:
+    caller, host = scope.call.authenticated_caller, peer_host(scope.call.context)
+    await scope.access.step_up.authenticate_afresh(caller, request, password, host)
+
+
+async def _check_grant(request: _Granting, scope: Scope) -> User | None:
+    """Check a request that may give somebody access, and return its user, if that user exists."""
+    codec.check_password_source(request, is_console=True)
+    # Now and not at the acceptance, so that the proposal need not keep the proposer's password.
+    await _authenticate_afresh(request, request.operator_password, scope)
+    request.ClearField("operator_password")
+    user = await find_user(name := parse_name(request.name), scope.engine)
+    refuse_operator_change(request, user)
+    merchant = codec.merchant_from_proto(request, is_sandbox=scope.access.registry.is_sandbox)
+    try:  # The merchant name is checked again when the request runs.
+        await scope.engine.query(partial(check_names, merchants={name: merchant}))
+    except RegistryError as error:
+        raise FailedPrecondition(str(error)) from None
+    return user
+
+
+async def _admit_securing(request: pb.SecureUserRequest, scope: Scope) -> None:
+    """Require fresh authentication if a request replaces a login, and remove the password from the request.
+
+    An operator who has a passkey confirms every `SecureUserRequest` with it, and is not asked twice.
+    """
+    password = request.operator_password
+    request.ClearField("operator_password")
+    if request.invite and not scope.access.step_up.is_passkey_fresh(scope.call.authenticated_caller):
+        await _authenticate_afresh(request, password, scope)
+
+
+# -- descriptions ---------------------------------------------------------------
+
+
+def _describe_name(text: str) -> Detail:
+    return PersonalDetail(("Display name", text))
+
+
+def _describe_contact(text: str) -> Detail:
+    return PersonalDetail(("Email or member number", text))
+
+
+def _invitation(request: _Inviting, role: int) -> proposal_pb2.Proposal | None:
+    name, invited_role = parse_name(request.name), access_pb2.Role.ValueType(role)
+    return proposal_pb2.Proposal(invited_user=name, invited_role=invited_role) if request.invite else None
+
+
+async def describe_names(name: str, state: GatewayState) -> list[Detail]:
+    """Describe a user by display name and merchant name."""
+    registry = state.store.registry
+    names, users = await registry.load_display_names([name]), await registry.load_users([name])
+    details = [_describe_name(text) for text in names.values()]
+    merchants = [user.merchant for user in users.values() if user.merchant]
+    return details + [
+        ("Cashier" if merchant.is_cashier else "Merchant name", merchant.name) for merchant in merchants
+    ]
+
+
+async def _describe_new_user(request: pb.AddUserRequest, scope: Scope) -> Description:
+    known, currency = await _check_grant(request, scope), scope.access.currency
+    name, role = parse_name(request.name), codec.parse_role(request.role)
+    codec.check_float(request)
+    if known and (await scope.engine.query(partial(check_key, request))).begun:
+        await scope.engine.query(partial(load_subject, request))
+    elif known:
+        raise FailedPrecondition(
+            f"there is already a user {name}, and user names cannot be reused: choose another name"
+        )
+    check_field("invite", request.invite or bool(request.subject), "is required for a user without a subject")
+    login = [_describe_subject(request.subject)] if request.subject else []
+    if request.invite:
+        login.append(_describe_link(request))
+    common = list(_describe_common_fields(request, None, currency))
+    linked = await _describe_linked_accounts(name, request, scope.engine)
+    details = [("User", name), ("Role", _ROLES[role]), *login, *linked, *common]
+    kind = "cashier" if request.merchant.is_cashier else "merchant" if request.merchant.name else role.name.lower()
+    title = f"Add the {kind} {name}"
+    if request.float_minor:
+        amount = format_money(request.float_minor, currency)
+        details.insert(-1, ("Float", f"{amount} is deposited. The cashier can spend the money immediately."))
+        title += f", and deposit a float of {amount}"
+    return Description(title, details, known, _invitation(request, role))
+
+
+async def _describe_linked_accounts(name: str, request: _Granting, engine: PaymentEngine) -> list[Detail]:
+    """Describe the requested accounts that banks with their own ledgers have already linked to ``name``."""
+    banks = {account.bank for account in codec.accounts_from_proto(request.accounts)}
+
+    async def read_linked(connection: BankConnection) -> list[Balance]:
+        # Other banks do not learn the name, which they could use to make the gateway refuse the user.
+        if not (await connection.get_balances(request.actor)).has_own_ledger:
+            return []
+        return list((await connection.get_balances(name)).balances)
+
+    asked = [connection for connection in engine.banks.sorted_connections() if connection.name in banks]
+    answers, errors = await fan_out(asked, read_linked)
+    details = [
+        (
+            "Existing account",
+            f"Anyone who logs in as {name} can spend the {format_money(balance.available_minor, balance.currency)}"
+            f" that {bank} already holds for this name in its own ledger.",
+        )
+        for bank, balances in answers.items()
+        for balance in balances
+    ]
+    unknown = "{bank} is not responding. If it has its own ledger, it may already hold money for this name."
+    return details + [("Existing account", unknown.format(bank=bank)) for bank in errors]
+
+
+async def _describe_user_change(request: pb.ChangeUserRequest, scope: Scope) -> Description:
+    user, currency = await _check_grant(request, scope), scope.access.currency
+    if user is None:
+        raise NotFound(f"there is no user {parse_name(request.name)}: run `cluster user ls` to list the users")
+    details = [("User", user.name), *await _describe_linked_accounts(user.name, request, scope.engine)]
+    if request.HasField("role"):
+        details.append(("New role", _ROLES[codec.parse_role(request.role)]))
+    if request.HasField("is_disabled"):
+        status = "Disabled: the user cannot log in." if request.is_disabled else "Enabled: the user can log in."
+        if user.locked_at_us and not request.is_disabled:
+            status += " The user's credentials, API keys and mandates work again, including any that a thief has."
+        details.append(("Status", status))
+    check_field("remove_passkeys", not request.remove_passkeys, "requires a new password in the same request")
+    check_field("keep_mandates", request.invite or not request.keep_mandates, "requires `invite`")
+    if request.invite:
+        details.append(_describe_link(request))
+        replaced = f"Using the link replaces any password and all passkeys (currently {len(user.passkeys)})."
+        replaced += (
+            " The user's mandates stay active, including any that a thief has granted."
+            if request.keep_mandates
+            else " It also revokes the mandates that the user has granted."
+        )
+        details.append(("Credentials", replaced))
+        if user.secured_at_us and not (user.password_digest or user.passkeys or user.identity):
+            details.append(
+                ("Secured account", "An operator has secured this account. The link lets the user log in again.")
+            )
+    if request.HasField("subject"):
+        details.append(_describe_subject(request.subject))
+    if request.end_sessions:
+        details.append(("Sessions", "The user is logged out everywhere."))
+    if request.remove_merchant:
+        details.append(("Merchant", "Removed: the user can no longer ask others for money."))
+    details += await _describe_payout(request, user, scope.engine, currency)
+    details += await _describe_new_contact(request, user, scope.engine)
+    details += _describe_common_fields(request, user, currency)
+    subjects = ", ".join(dict.fromkeys(label.lower() for label, _ in details[1:-1])) or "nothing"
+    if request.is_disabled or request.HasField("role") or request.HasField("subject"):
+        effect = "The user's sessions and API keys are revoked, and the user's webhook endpoints are suspended."
+        details.insert(-1, ("Side effects", effect))
+    if request.remove_merchant and user.merchant and user.merchant.is_cashier:
+        warning = "This user is a cashier. Withdraw the float first, or it becomes money that the user is owed."
+        details.insert(-1, *warn(warning))
+    if user.role == Role.CUSTOMER and request.HasField("role") and Role(request.role) != user.role:
+        details.insert(-1, ("Promotion", "The user's password and passkeys are removed."))
+    title = f"Change the {user.role.name.lower()} {user.name}: {subjects}"
+    return Description(title, details, user, _invitation(request, request.role or user.role))
+
+
+async def _describe_payout(
+    request: pb.ChangeUserRequest, user: User, engine: PaymentEngine, currency: str
+) -> list[Detail]:
+    """Describe the record of a leaver's payment, or warn of a change to the name of an unpaid leaver."""
+    if request.paid_minor:
+        await engine.query(partial(require_owed, user, request.paid_minor))
+        paid = format_money(request.paid_minor, currency)
+        return [("Final payout", f"The user is no longer owed {paid}. Check that it has really been paid.")]
+    if request.HasField("display_name") and (owed_minor := await engine.query(partial(load_owed_minor, user))):
+        return [("Still owed", f"The user has not been paid {format_money(owed_minor, currency)} yet.")]
+    return []
+
+
+async def _describe_new_contact(request: pb.ChangeUserRequest, user: User, engine: PaymentEngine) -> list[Detail]:
+    """Show the old contact beside the new one, because staff send activation links to that address."""
+    if not request.HasField("contact") and (request.display_name or not request.HasField("display_name")):
+        return []
+    people = await engine.query(lambda state: load_people(state.store.registry, [user.name]))
+    old, new = people[user.name].contact, codec.parse_contact(request.contact)
+    if new == old:
+        return [_describe_contact(f"{new} (unchanged)")] if new else []
+    return [_describe_contact(f"{new or 'Erased'} (before: {old or 'none'})")]
+
+
+def _describe_link(request: _Inviting) -> Detail:
+    return (
+        "Activation link",
+        f"{request.actor} receives a link, and the approver receives a code. Anyone who has both can log in as"
+        " this user, so each operator must give their part only to the user.",
+    )
+
+
+def _describe_subject(subject: str) -> Detail:
+    if not subject:
+        return (
+            "Login",
+            "The user no longer logs in through the staff login provider, and needs an activation link.",
+        )
+    return (
+        "Login",
+        f"The person with the subject {codec.parse_subject(subject)} at the staff login provider can log in"
+        " as this user.",
+    )
+
+
+def _describe_common_fields(request: _Granting, user: User | None, currency: str) -> Iterator[Detail]:
+    """Describe the accounts, the limits and the merchant, and last the reason."""
+
+    def format_limit(minor: int | None) -> str:
+        return "the default, if any" if minor is None else format_money(minor, currency)
+
+    for account in codec.accounts_from_proto(request.accounts):
+        check_field(
+            "accounts", not account.iban, "cannot include an IBAN, because IBANs can be set only in users.json"
+        )
+        balance = format_money(account.opening_minor, currency)
+        yield "New account", f"At {account.bank}, with an opening balance of {balance}"
+    requested, present = codec.limits_from_proto(request.limits) or NO_LIMITS, (user and user.limits) or NO_LIMITS
+    for period in ("payment", "day"):
+        field = f"per_{period}_minor"
+        if getattr(requested, field) is not None or getattr(request, f"remove_per_{period}_limit", False):
+            before = f" (before: {format_limit(getattr(present, field))})" if user else ""
+            yield f"Limit per {period}", format_limit(getattr(requested, field)) + before
+    if request.display_name or (isinstance(request, pb.ChangeUserRequest) and request.HasField("display_name")):
+        yield _describe_name(codec.parse_display_name(request.display_name) or "Erased: payers see no name.")
+    if isinstance(request, pb.AddUserRequest) and request.contact:
+        yield _describe_contact(codec.parse_contact(request.contact))
+    if request.HasField("merchant"):  # `_check_grant` has validated it.
+        yield "Merchant name", request.merchant.name
+        if request.merchant.is_cashier:
+            yield "Cashier", "The user gets a cash desk. The balance is a float, and is left out of payouts."
+        elif user and user.merchant and user.merchant.is_cashier:
+            yield "Cashier", "No longer a cashier: the balance is paid out like a stall's takings."
+        yield "Merchant sites", f"Payers can be sent back to {', '.join(request.merchant.origins) or 'no site'}"
+    yield "Reason", parse_reason(request.reason)
+
+
+async def _describe_member(name: str, state: GatewayState) -> list[Detail]:
+    """Describe a member so that the approver can tell her from her namesakes."""
+    contact = (await load_people(state.store.registry, [name]))[name].contact
+    return [*await describe_names(name, state), *([_describe_contact(contact)] if contact else [])]
+
+
+async def _lock_and_describe(request: pb.SecureUserRequest, scope: Scope) -> Description:
+    """Lock the user out without waiting for the approval, because a lock can be undone."""
+    engine, access, caller = scope.engine, scope.access, scope.call.authenticated_caller
+    before = await find_user(name := parse_name(request.name), engine)
+    locked = await engine.query(partial(lock_user, access.registry, access.authenticator, caller, request))
+    effect, reason = ("Effect", _ERASURE), ("Reason", parse_reason(request.reason))
+    if not request.invite:
+        status = "The user is already disabled, and stays disabled whether you accept or reject this proposal."
+        details = [("User", name), ("Status", status), effect, reason]
+        return Description(f"Erase the credentials of {name}, who is now locked out", details, locked)
+    user, _ = await engine.query(partial(load_subject, request))
+    require_own_login(user)
+    details = [
+        ("User", name),
+        *await engine.query(partial(_describe_member, name)),
+        ("Status", "The user is locked out now. If you accept, the user is enabled again."),
+        effect,
+        _describe_link(request),
+        (cautions.ADVICE_LABEL, cautions.CHECK_WHO_ASKS),
+        reason,
+    ]
+    if before and before.is_disabled:
+        details += warn("This user was already disabled, and would be enabled again.")
+    return Description(f"Replace the login of {name}", details, locked, _invitation(request, locked.role))
+
+
+async def _describe_offboarding(request: pb.OffboardUserRequest, scope: Scope) -> Description:
+    name, amounts = parse_name(request.name), codec.balances_from_proto(request.balances)
+    currency = scope.access.currency
+    await check_balances(request, scope.engine)
+    user, use = await scope.engine.query(partial(load_subject, request))
+    was_begun = bool(user.fingerprint and user.fingerprint.task is Task.OFFBOARD and not use.begun)
+    effect = (
+        "The accounts are closed, and the user can no longer log in. This cannot be undone. The name is erased"
+        " once the user is owed nothing. If a balance changes before you accept, nothing happens."
+    )
+    details = [
+        ("User", name),
+        *await scope.engine.query(partial(_describe_member, name)),
+        *(
+            ("Withdrawal", f"{format_money(minor, currency)} from {name}@{bank}")
+            for bank, minor in amounts.items()
+        ),
+        ("Effect", effect),
+        (cautions.ADVICE_LABEL, cautions.DO_NOT_PAY_YET),
+        ("Reason", parse_reason(request.reason)),
+        *warn(cautions.EARLIER_DEPARTURE if was_begun else ""),
+    ]
+    total = format_money(sum(amounts.values()), currency)
+    return Description(f"Let {name} leave, and withdraw {total}", details)
+
+
+async def _describe_mandate_revocation(request: pb.RevokeUserMandateRequest, scope: Scope) -> Description:
+    mandate, name = parse_mandate_id(request.mandate_id), parse_name(request.user)
+    grant = (await scope.engine.query(partial(find_grant, mandate, name))).transaction
+    details = [
+        ("Mandate", format_mandate_id(mandate)),
+        ("Effect", f"{grant.payee} can make no more charges under this mandate. This cannot be undone."),
+        ("Reason", parse_reason(request.reason)),
+    ]
+    return Description(f"Revoke a mandate from {grant.payer}@{grant.payer_bank} to {grant.payee}", details)
+
+
+# -- the actions ----------------------------------------------------------------
+
+
+def _name_user(request: KeyedRequest) -> str:
+    return f"the user {fold_user(request.name)}"
+
+
+async def _list_steps(request: KeyedRequest, engine: PaymentEngine, _: int) -> list[proposal_pb2.ProposalStep]:
+    return await engine.query(partial(list_task_steps, request))
+
+
+ADD_USER = Action(
+    pb.AddUserRequest,
+    subject=_name_user,
+    describe=_describe_new_user,
+    effect=lambda request: (request.role, bool(request.merchant.name), request.float_minor),
+    is_repeat=_is_repeat,
+    asks_for_passkey=lambda _: True,
+    list_steps=_list_steps,
+)
+CHANGE_USER = Action(
+    pb.ChangeUserRequest,
+    subject=_name_user,
+    describe=_describe_user_change,
+    effect=lambda request: {field.name for field, _ in request.ListFields()} - {"idempotency_key"},
+    is_protective=lambda request: not _unprotective_fields(request),
+    is_repeat=_is_repeat,
+    asks_for_passkey=lambda request: bool(_unprotective_fields(request)),
+)
+SECURE_USER = Action(
+    pb.SecureUserRequest,
+    subject=_name_user,
+    describe=_lock_and_describe,
+    effect=attrgetter("invite"),
+    admit=_admit_securing,
+    is_repeat=_is_repeat,
+    list_steps=_list_steps,
+)
+OFFBOARD_USER = Action(
+    pb.OffboardUserRequest,
+    subject=_name_user,
+    describe=_describe_offboarding,
+    effect=lambda request: sum(balance.amount_minor for balance in request.balances),
+    is_repeat=_is_repeat,
+    list_steps=_list_steps,
+)
+REVOKE_MANDATE = Action(
+    pb.RevokeUserMandateRequest, lambda request: f"the mandate {request.mandate_id}", _describe_mandate_revocation
+)
