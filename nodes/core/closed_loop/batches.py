@@ -2,18 +2,27 @@
 
 The operator gives each *batch* a key. A payment ID depends neither on a row's position nor on its content (see
 `nodes.gateway.services.funding.attempts`), so the gateway's records alone show what the batch has done, however
-its file has been edited:
+its file has been edited.
 
-    an account's rows, compared with its committed amounts   action
-    -------------------------------------------------------  ----------------------------------------------
-    a row has the same amount                                skip the row
-    a row is left over                                       order it under the account's next unused ID
-    a committed amount is left over                          warn, because removing a row undoes nothing
-    both are left over                                       report an error: a completed row was changed
+A row with a *row ID* belongs to no batch, so it is committed once, whichever batches contain it. Any other row is
+recognized by its account and its amount. So is a row whose ID is not committed, because the batch may have begun
+without row IDs. `judge_rows` *pairs* an account's nth such row of an amount with the batch's nth committed
+transaction of that amount. A transaction that is not paired is *left over*. The first case that applies then
+decides the row (see `_judge`):
 
-A row with a *row ID* belongs to no batch, so it is committed once, whichever batches contain it. Using a row ID
-for another account, amount or kind is an error. If the row ID is unused, the table above still applies, because
-the batch may have begun without row IDs.
+    the records show that                                           case       a run
+    --------------------------------------------------------------  ---------  --------------
+    the row ID is committed for this kind, account and amount       DONE       skips the row
+    the row ID is committed for anything else                       ID_TAKEN   is refused
+    the account has several such rows, and one is a whole balance   AMBIGUOUS  is refused
+    the row is paired                                               MATCHED    skips the row
+    a transaction is left over, and the row is a whole balance      MATCHED    skips the row
+    a transaction is left over, so a completed row has been edited  CHANGED    is refused
+    none of the above                                               LEFT       orders the row
+
+Only an account's first unpaired row is reported as AMBIGUOUS or CHANGED, because one error refuses the whole
+batch. A transaction that is left over when every row is paired causes a warning, because removing a row undoes
+nothing. A decline never decides a case.
 
 A *payout* is the batch that pays out the stalls for a settlement window. Its key and its row IDs are reserved, and
 only its row IDs record its progress, so no other batch can pass for a payout or stand in its way.
@@ -22,9 +31,11 @@ only its row IDs record its progress, so no other batch can pass for a payout or
 import re
 import unicodedata
 from collections import Counter, defaultdict
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from enum import Enum, auto
+from itertools import count
+from typing import NamedTuple, TypeVar
 from uuid import UUID
 
 from interbank.money import PAYMENT_MAX, format_money
@@ -42,7 +53,9 @@ _DERIVED_ID_VERSION = 8
 """See `interbank.payment_files.file_payment_id`."""
 _EXAMPLES_MAX = 5
 _WARNINGS_MAX = 20
-"""The most warnings of one kind that a page shows. A command prints all of them."""
+"""The most warnings of one kind that `limit` keeps."""
+
+_Item = TypeVar("_Item")
 
 
 class Row(NamedTuple):
@@ -77,6 +90,96 @@ def payout_row(window: int, account: str, amount_minor: int, line: int) -> Row:
     return Row(account, amount_minor, PAYOUT_REASON.format(window), row_id, line)
 
 
+class Case(Enum):
+    """What the records show about a row. The table at the top of this module defines the cases."""
+
+    DONE = auto()
+    ID_TAKEN = auto()
+    AMBIGUOUS = auto()
+    MATCHED = auto()
+    CHANGED = auto()
+    LEFT = auto()
+
+
+class Verdict(NamedTuple):
+    """The case of a row, and the records that prove it."""
+
+    case: Case
+    committed: Sequence[Decision] = ()
+    """The transactions that have completed the row, or that it contradicts."""
+    decline: Decision | None = None
+    """The latest decline of a row that is not completed."""
+
+
+class _Records(NamedTuple):
+    """What is known about one row. Only the account's first unpaired row has the last two fields."""
+
+    of_row_id: Sequence[Decision]
+    """The committed transaction of the row's ID, if there is one."""
+    paired: Sequence[Decision]
+    decline: Decision | None
+    is_ambiguous: bool = False
+    left_over: Sequence[Decision] = ()
+
+
+def _judge(kind: Kind, row: Row, records: _Records) -> Verdict:
+    """Apply the table at the top of this module, line by line."""
+    of_row_id, paired, decline, is_ambiguous, left_over = records
+    cases = (
+        (of_row_id and _fits(kind, row, of_row_id[0]), Verdict(Case.DONE, of_row_id)),
+        (of_row_id, Verdict(Case.ID_TAKEN, of_row_id)),
+        (is_ambiguous, Verdict(Case.AMBIGUOUS, decline=decline)),
+        (paired, Verdict(Case.MATCHED, paired)),
+        (left_over and not row.amount_minor, Verdict(Case.MATCHED, left_over)),
+        (left_over, Verdict(Case.CHANGED, left_over, decline)),
+    )
+    return next((verdict for applies, verdict in cases if applies), Verdict(Case.LEFT, decline=decline))
+
+
+def judge_rows(
+    kind: Kind, rows: Sequence[Row], attempts: Sequence[Decision], outcomes: Mapping[str, Decision]
+) -> tuple[list[Verdict], list[Decision]]:
+    """Return a verdict for each of one account's rows, and the transactions that are left over, newest first.
+
+    ``attempts`` are the batch's decisions for the account, oldest first. ``outcomes`` contains each row ID's
+    committed transaction, or else its latest decline.
+    """
+    of_row_id = {row.row_id: [it] for row in rows if (it := outcomes.get(row.row_id)) and it.is_committed}
+    waiting = _number((row.amount_minor, index) for index, row in enumerate(rows) if row.row_id not in of_row_id)
+    committed = _number((it.transaction.amount_minor, it) for it in attempts if it.is_committed)
+    declines = {it.transaction.amount_minor: it for it in attempts if not it.is_committed}
+
+    is_ambiguous = len(waiting) > 1 and any(amount_minor == 0 for amount_minor, _ in waiting)
+    if is_ambiguous:
+        committed = {}  # Nobody can tell which transactions belong to the whole balance.
+    paired = {index: [committed[key]] for key, index in waiting.items() if key in committed}
+    left_over = [decision for key, decision in reversed(committed.items()) if key not in waiting]
+    first_unpaired = min({*waiting.values()} - paired.keys(), default=None)
+
+    def gather(index: int, row: Row) -> _Records:
+        latest = outcomes.get(row.row_id) if row.row_id else declines.get(row.amount_minor)
+        decline = latest if latest and _fits(kind, row, latest) else None
+        records = _Records(of_row_id.get(row.row_id, ()), paired.get(index, ()), decline)
+        return records._replace(is_ambiguous=is_ambiguous, left_over=left_over) if index == first_unpaired else records
+
+    verdicts = [_judge(kind, row, gather(index, row)) for index, row in enumerate(rows)]
+    is_whole_balance_paid = first_unpaired is not None and verdicts[first_unpaired].case is Case.MATCHED
+    return verdicts, [] if is_whole_balance_paid else left_over
+
+
+def _fits(kind: Kind, row: Row, decision: Decision) -> bool:
+    """Return whether a decision has the kind, the account and the amount of a row."""
+    earlier = decision.transaction
+    is_same_amount = row.amount_minor in (0, earlier.amount_minor)
+    return is_same_amount and (earlier.kind, account_of(earlier)) == (kind, row.account)
+
+
+def _number(items: Iterable[tuple[int, _Item]]) -> dict[tuple[int, int], _Item]:
+    """Key each item by its amount, and by the number of earlier items with that amount."""
+    counters = defaultdict[int, Iterator[int]](count)
+    return {(amount_minor, next(counters[amount_minor])): item for amount_minor, item in items}
+
+
 class Funds(NamedTuple):
     """The state of an account at its bank."""
 
@@ -94,8 +197,9 @@ class Progress:
     is_whole_balance: bool = False
     decision: Decision | None = None
     """The row's committed transaction, or else its latest decline."""
-    is_matched: bool = False
-    """Whether the row counts as completed because the batch has committed its amount for its account."""
+    case: Case = Case.LEFT
+    is_unknown: bool = False
+    """Whether a preview has found that the row's account does not exist."""
 
     @property
     def is_done(self) -> bool:
@@ -112,11 +216,10 @@ class Batch:
     """The rows of a batch, and their progress. ``key`` is the batch's key, as a payment ID.
 
     Call `add` for each row, and `match` for each account. A preview then calls `check` for each account, and
-    `check_ceiling` for each bank. The messages name the options of the command if ``is_command`` is true.
-    ``window`` is the window that the batch pays out, or 0.
+    `check_ceiling` for each bank. ``window`` is the window that the batch pays out, or 0.
     """
 
-    def __init__(self, kind: Kind, key: str, currency: str, *, is_command: bool = False, window: int = 0) -> None:
+    def __init__(self, kind: Kind, key: str, currency: str, *, window: int = 0) -> None:
         self.kind, self.key, self.window = kind, key, window
         self.rows: list[Progress] = []
         self.by_account: dict[str, list[Progress]] = {}
@@ -125,9 +228,7 @@ class Batch:
         self.warnings: list[str] = []
         self._left_over: dict[str, list[Decision]] = {}
         self._remainders: list[str] = []
-        self._currency, self._is_command = currency, is_command
-        self._key_name = "--id" if is_command else "batch name"
-        self._missing = "does not exist" + ": `cluster account ls` lists the accounts" * is_command
+        self._currency = currency
 
     def add(self, progress: Progress) -> None:
         """Append a row. It gets an error if its row ID is reserved or repeated, or if only some rows have one."""
@@ -147,9 +248,7 @@ class Batch:
             payout = Kind.WITHDRAWAL, payout_row(self.window, row.account, row.amount_minor, row.line)
             return "" if (self.kind, row) == payout else "the batch's key is reserved for payouts: use another key"
         if re.fullmatch(_PAYOUT_ROW_ID.format("[0-9]+", ".+@.+"), row.row_id):
-            return (
-                f"the id {quote(row.row_id)} is reserved for the payouts under Settlement: give the row another id"
-            )
+            return f"the id {quote(row.row_id)} is reserved for payouts: give the row another id"
         return ""
 
     def mark_whole_balance(self, account: str) -> None:
@@ -165,57 +264,41 @@ class Batch:
 
         ``attempts`` are the decisions in the account's series, oldest first. ``outcomes`` are those of row IDs.
         """
-        own = [attempt for attempt in attempts if self._is_for(account, attempt.transaction) and not self.window]
-        committed, declined = defaultdict[int, list[Decision]](list), dict[int, Decision]()
-        for attempt in reversed(own):
-            if attempt.is_committed:
-                committed[attempt.transaction.amount_minor].append(attempt)
-            else:
-                declined.setdefault(attempt.transaction.amount_minor, attempt)
-        rows = self.by_account.get(account, [])
-        for progress in rows:
-            progress.error, progress.is_matched = "", False
-            progress.decision = None if progress.row.row_id else declined.get(progress.row.amount_minor)
-            if outcome := outcomes.get(progress.row.row_id):
-                self._match_row_id(progress, outcome)
-        rows = [progress for progress in rows if progress.is_left]
-        if len(rows) > 1 and not all(progress.row.amount_minor for progress in rows):
-            rows[
-                0
-            ].error = f"{account} is on {_list_lines(rows)}: to withdraw its whole balance, list it only once"
-            return
-        for progress in rows:
-            if same := committed.get(progress.row.amount_minor):
-                progress.decision, progress.is_matched = same.pop(), True
-        rest = [decision for decisions in committed.values() for decision in decisions]
-        if rest and (left := next((progress for progress in rows if progress.is_left), None)):
-            if left.row.amount_minor:
-                left.error = (
-                    f"{account} already has a {self.kind.name.lower()} of"
-                    f" {_amount_of(rest[0].transaction)} under this {self._key_name}: restore that"
-                    f" amount and correct the difference separately, or use a new {self._key_name} if this is a"
-                    " new batch"
+        progresses = self.by_account.get(account, [])
+        own = [it for it in attempts if _fits(self.kind, Row(account, 0, ""), it) and not self.window]
+        verdicts, self._left_over[account] = judge_rows(self.kind, [it.row for it in progresses], own, outcomes)
+        waiting = [
+            it
+            for it, verdict in zip(progresses, verdicts, strict=True)
+            if verdict.case not in (Case.DONE, Case.ID_TAKEN)
+        ]
+        for progress, (case, committed, decline) in zip(progresses, verdicts, strict=True):
+            progress.case, progress.decision = case, decline
+            progress.error = self._describe_error(account, case, committed, waiting)
+            if case in (Case.DONE, Case.MATCHED):
+                amount_minor = sum(decision.transaction.amount_minor for decision in committed)
+                progress.row, progress.decision = progress.row._replace(amount_minor=amount_minor), committed[0]
+
+    def _describe_error(
+        self, account: str, case: Case, committed: Sequence[Decision], waiting: list[Progress]
+    ) -> str:
+        match case:
+            case Case.ID_TAKEN:
+                earlier = committed[0].transaction
+                return (
+                    f"the id already belongs to a {earlier.kind.name.lower()} of {_amount_of(earlier)}"
+                    f" for {account_of(earlier)}: restore or remove the row, or give it a new id if it is another"
+                    " transaction"
                 )
-            else:
-                left.row = left.row._replace(amount_minor=sum(paid.transaction.amount_minor for paid in rest))
-                left.decision, left.is_matched, rest = rest[0], True, []
-        self._left_over[account] = rest
-
-    def _is_for(self, account: str, transaction: Transaction) -> bool:
-        return (transaction.kind, account_of(transaction)) == (self.kind, account)
-
-    def _match_row_id(self, progress: Progress, outcome: Decision) -> None:
-        row, earlier = progress.row, outcome.transaction
-        if self._is_for(row.account, earlier) and row.amount_minor in (0, earlier.amount_minor):
-            progress.decision = outcome
-            if outcome.is_committed:
-                progress.row = row._replace(amount_minor=earlier.amount_minor)
-        elif outcome.is_committed:
-            progress.error = (
-                f"the id already belongs to a {earlier.kind.name.lower()} of {_amount_of(earlier)}"
-                f" for {account_of(earlier)}: restore or remove the row, or give it a new id if it is another"
-                " transaction"
-            )
+            case Case.AMBIGUOUS:
+                return f"{account} is on {_list_lines(waiting)}: to withdraw its whole balance, list it only once"
+            case Case.CHANGED:
+                return (
+                    f"{account} already has a {self.kind.name.lower()} of {_amount_of(committed[0].transaction)}"
+                    " under this batch name: restore that amount and correct the difference separately, or use a"
+                    " new batch name if this is a new batch"
+                )
+        return ""
 
     def check(self, account: str, funds: Funds | None, lookalikes: Container[tuple[str, int, str]]) -> None:
         """Fill in an account's whole balance, and report an error if its bank would decline a row.
@@ -224,23 +307,23 @@ class Batch:
         """
         rows = self.by_account[account]
         whole = next((progress for progress in rows if progress.is_whole_balance), None)
-        if whole and funds and (whole.is_left or whole.is_matched):
+        if whole and funds and (whole.is_left or whole.case is Case.MATCHED):
             if whole.is_left and not whole.row.amount_minor:
                 whole.row = whole.row._replace(amount_minor=funds.available_minor)
             if rest_minor := funds.posted_minor - (whole.row.amount_minor if whole.is_left else 0):
-                key = "a new id in the row" if whole.row.row_id else f"a new {self._key_name}"
+                key = "a new id in the row" if whole.row.row_id else "a new batch name"
                 self._remainders.append(
                     f"{account} keeps {self.money(rest_minor)}: withdraw that later, with {key}"
                 )
         left = [progress for progress in rows if progress.is_left and (progress.row.amount_minor or not funds)]
         if left and (problem := self._find_problem([progress.row for progress in left], funds, lookalikes)):
-            left[0].error = f"{account} {problem}"
+            left[0].error, left[0].is_unknown = f"{account} {problem}", funds is None
 
     def _find_problem(
         self, rows: list[Row], funds: Funds | None, lookalikes: Container[tuple[str, int, str]]
     ) -> str:
         if funds is None:
-            return self._missing
+            return "does not exist"
         # Nothing else shows that a file has lost its column of row IDs since an earlier run.
         if any(not row.row_id and (row.account, row.amount_minor, row.reason) in lookalikes for row in rows):
             return (
@@ -266,9 +349,10 @@ class Batch:
                 f" only {self.money(room_minor)}: lower the amounts, or raise the ceiling"
             )
 
-    def list_warnings(self) -> list[str]:
-        """Return the remarks about the whole batch, which both its preview and its proposal show."""
-        warnings = [*self.limit(self._remainders), *self.warnings]
+    def list_warnings(self, *, is_complete: bool = False) -> list[str]:
+        """Return the remarks about the whole batch. Unless ``is_complete``, long runs of similar ones are cut."""
+        cut = list[str] if is_complete else limit
+        warnings = [*cut(self._remainders), *self.warnings]
         retried = (progress.row.account for progress in self.rows if progress.is_left and progress.decision)
         if accounts := list(dict.fromkeys(retried)):
             warnings.append(
@@ -278,11 +362,11 @@ class Batch:
         repeated = [f"{name} ({_list_lines(rows)})" for name, rows in self.by_account.items() if len(rows) > 1]
         if repeated and not self.row_ids:
             warnings.append(f"these accounts are repeated, and every row counts: {shorten(repeated)}")
-        if assumed := [progress for progress in self.rows if progress.is_matched and progress.row.row_id]:
+        if assumed := [progress for progress in self.rows if progress.case is Case.MATCHED and progress.row.row_id]:
             warnings.append(
                 f"{self.money(sum(progress.row.amount_minor for progress in assumed))} on {_list_lines(assumed)}"
-                f" is skipped, because this {self._key_name} has already moved the same amounts without recording"
-                f" their ids: if the rows are new, use a new {self._key_name}; otherwise, leave them out of later"
+                f" is skipped, because this batch name has already moved the same amounts without recording"
+                f" their ids: if the rows are new, use a new batch name; otherwise, leave them out of later"
                 " files"
             )
         removed = [
@@ -291,13 +375,14 @@ class Batch:
             for account, decisions in self._left_over.items()
             for decision in decisions
         ]
-        return warnings + self.limit(removed)
+        return warnings + cut(removed)
 
-    def limit(self, warnings: list[str]) -> list[str]:
-        """Return as many warnings of one kind as the reader is shown, and count the others."""
-        if self._is_command or (rest := len(warnings) - _WARNINGS_MAX) <= 0:
-            return warnings
-        return [*warnings[:_WARNINGS_MAX], f"similar warnings apply to {rest:,} more rows"]
+
+def limit(warnings: list[str]) -> list[str]:
+    """Return the first few warnings of one kind, and count the others."""
+    if (rest := len(warnings) - _WARNINGS_MAX) <= 0:
+        return warnings
+    return [*warnings[:_WARNINGS_MAX], f"similar warnings apply to {rest:,} more rows"]
 
 
 def describe_largest(amounts: Iterable[tuple[str, int]], currency: str) -> str:

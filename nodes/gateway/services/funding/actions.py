@@ -10,6 +10,7 @@ from nodes.core.closed_loop.batches import (
     Progress,
     describe_largest,
     is_final_decline,
+    limit,
     payout_window,
     shorten,
 )
@@ -45,9 +46,9 @@ async def _describe(request: RunBatchRequest, scope: Scope) -> Description:
         batch.mark_whole_balance(account)
     await preview_batch(engine, batch)
     # The console proposes no list that has errors, but an operator can also call the gateway directly.
-    warnings = batch.limit([progress.error for progress in batch.rows if progress.error]) + batch.list_warnings()
+    warnings = limit([progress.error for progress in batch.rows if progress.error]) + batch.list_warnings()
     if batch.window:
-        warnings += batch.limit(
+        warnings += limit(
             [
                 f"{row.account} is owed {batch.money(owed_minor[row.account])}, but is paid only"
                 f" {batch.money(row.amount_minor)}: the rest is included in the next window's payout"

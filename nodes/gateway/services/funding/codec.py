@@ -33,7 +33,7 @@ def parse_row(kind: Kind, row: Row, currency: str, actor: str) -> Transaction:
     )
 
 
-def parse_batch(batch: pb.FundingBatch, currency: str, *, is_command: bool = False) -> Batch:
+def parse_batch(batch: pb.FundingBatch, currency: str) -> Batch:
     """Return a batch in which each malformed row has an error. Raises `InvalidArgument` for any other field."""
     if int(batch.kind) not in FUNDING:
         raise invalid_fields(("batch.kind", "must be DEPOSIT or WITHDRAWAL"))
@@ -43,7 +43,7 @@ def parse_batch(batch: pb.FundingBatch, currency: str, *, is_command: bool = Fal
         raise invalid_fields(("batch.key", str(error))) from None
     if not batch.rows:
         raise invalid_fields(("batch.rows", "must not be empty"))
-    parsed = Batch(Kind(batch.kind), key, currency, is_command=is_command, window=payout_window(batch.key))
+    parsed = Batch(Kind(batch.kind), key, currency, window=payout_window(batch.key))
     add_rows(parsed, batch.rows)
     return parsed
 

@@ -32,24 +32,25 @@ class FundingService(funding_pb2_grpc.FundingServiceServicer):
 
     async def PreviewBatch(self, request: pb.PreviewBatchRequest, context: Context) -> pb.PreviewBatchResponse:
         """Compare a batch with the records and the balances."""
-        batch = parse_batch(request.batch, self._currency, is_command=current_caller().principal is None)
+        batch = parse_batch(request.batch, self._currency)
         await preview_batch(self._engine, batch)
         results = await self._encode(batch.rows, request.batch.rows)
-        return pb.PreviewBatchResponse(results=results, warnings=batch.list_warnings())
+        warnings = batch.list_warnings(is_complete=current_caller().principal is None)
+        return pb.PreviewBatchResponse(results=results, warnings=warnings)
 
     async def PreviewLargeBatch(
         self, requests: AsyncIterator[pb.PreviewLargeBatchRequest], context: Context
     ) -> AsyncIterator[pb.PreviewLargeBatchResponse]:
         """Like `PreviewBatch`, for a batch that arrives in parts."""
         first = (await anext(requests, pb.PreviewLargeBatchRequest())).batch
-        batch, rows = parse_batch(first, self._currency, is_command=True), list(first.rows)
+        batch, rows = parse_batch(first, self._currency), list(first.rows)
         async for request in requests:
             if (request.batch.kind, request.batch.key) != (first.kind, first.key):
                 raise invalid_fields(("batch", "must have the same kind and key in every part"))
             add_rows(batch, request.batch.rows)
             rows += request.batch.rows
         await preview_batch(self._engine, batch)
-        warnings = batch.list_warnings()
+        warnings = batch.list_warnings(is_complete=True)
         for start in range(0, max(len(rows), len(warnings)), _ITEMS_PER_RESPONSE):
             part = slice(start, start + _ITEMS_PER_RESPONSE)
             results = await self._encode(batch.rows[part], rows[part])
