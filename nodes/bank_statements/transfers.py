@@ -8,7 +8,7 @@ from typing import NamedTuple
 from interbank.money import format_money
 from interbank.v1.bank_statement_pb2 import BankStatement, BankTransfer, ImportStatementRequest
 from nodes.core.closed_loop.bank_transfers import State
-from nodes.core.models import Reason
+from nodes.presentation.declines import explain_decline
 
 _STATES = {
     State.MATCHED: "Not credited yet",
@@ -22,11 +22,6 @@ _STATES = {
     State.PENDING: "Not booked yet",
     State.FOREIGN_CURRENCY: "Foreign currency",
     State.REVERSED: "Taken back by a reversal",
-}
-_DECLINES = {
-    Reason.BALANCE_LIMIT_EXCEEDED: "the bank would exceed its ceiling",
-    Reason.PAYEE_CANNOT_RECEIVE: "the account is frozen or closed",
-    Reason.PAYEE_ACCOUNT_NOT_FOUND: "there is no such account",
 }
 
 
@@ -106,15 +101,10 @@ def fingerprint(statement: BankStatement) -> str:
 def describe_state(state: int, reason: int = 0) -> str:
     """Return what has become of a transfer. ``reason`` is the `Reason` for a declined deposit."""
     if state == State.MATCHED and reason:
-        return f"Will be declined, because {describe_declined_deposit(reason)}"
+        return f"Will be declined, because {explain_decline(reason)}"
     if state != State.DECLINED:
         return _STATES[State(state)]
-    return f"Declined, because {describe_declined_deposit(reason)}"
-
-
-def describe_declined_deposit(reason: int) -> str:
-    """Return the `Reason` for which a bank declined a deposit or a withdrawal."""
-    return _DECLINES.get(Reason(reason), Reason(reason).name.lower().replace("_", " "))
+    return f"Declined, because {explain_decline(reason)}"
 
 
 def describe_retries(amounts_minor: Iterable[int], currency: str) -> str:

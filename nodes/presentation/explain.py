@@ -27,43 +27,25 @@ from nodes.core.kinds import (
     FUNDING,
     GATEWAY_ONLY,
     MERCHANT_ONLY,
-    ORDERED_BY_PAYER,
     STATUS_CHANGES,
     names_of,
 )
 from nodes.core.models import Kind, Outcome, Reason
 from nodes.core.process_names import GATEWAY
+from nodes.presentation.declines import explain_decline
 from nodes.telemetry.log_reader import LogFilter, LogLine, read_last
 
 _PREPARED, _POSTED = bank_pb2.TRANSACTION_STATE_PREPARED, bank_pb2.TRANSACTION_STATE_COMMITTED
 REPLICA_SUFFIX = re.compile(r"-[0-9]+$")
-_GATEWAY_RULES: dict[int, str] = {
-    Reason.NOT_REFUNDABLE: "only a committed payment or capture can be refunded",
-    Reason.EXCEEDS_REFUNDABLE: (
-        "the refunds would have exceeded the original amount, or the original had already been fully refunded"
-    ),
-    Reason.NOT_AN_AUTHORIZATION: "the transaction that it refers to is not a committed authorization",
-    Reason.AUTHORIZATION_EXPIRED: "the authorization had expired",
-    Reason.ALREADY_CAPTURED: "the authorization had already been captured",
-    Reason.ALREADY_VOIDED: "the authorization had already been voided",
-    Reason.EXCEEDS_AUTHORIZED: "the amount exceeds the authorized amount",
-    Reason.USER_LIMIT_EXCEEDED: "it would have exceeded one of the payer's limits",
-    Reason.API_KEY_LIMIT_EXCEEDED: "it would have exceeded the daily limit of the API key that ordered it",
-    Reason.BANK_LIMIT_EXCEEDED: "it would have exceeded the net debit cap of the payer's bank",
-    Reason.ALREADY_SETTLED: "the debt had already been settled",
-    Reason.REQUEST_ALREADY_PAID: "its payment request had already been paid",
-    Reason.REQUEST_CANCELLED: "its payment request had been cancelled",
-    Reason.REQUEST_EXPIRED: "its payment request had expired",
-    Reason.MANDATE_CHARGE_LIMIT_EXCEEDED: "the amount exceeds the mandate's limit for a single charge",
-    Reason.PERIOD_NOT_SUPPORTED: "one of the banks must be upgraded before it can enforce the mandate's period",
-    Reason.MANDATE_PERIOD_LIMIT_EXCEEDED: "it would have exceeded the mandate's limit for the period",
-    Reason.MANDATE_REVOKED: "the mandate had been revoked",
-    Reason.MANDATE_EXPIRED: "the mandate had expired",
-    Reason.PAYER_DISABLED: (
-        "the payer was disabled, and a mandate cannot be charged while its payer is unable to revoke it"
-    ),
-}
-"""The reasons for which the gateway declines without asking a bank."""
+_GATEWAY_RULES = {
+    Reason.PAYER_ACCOUNT_NOT_FOUND, Reason.PAYEE_ACCOUNT_NOT_FOUND, Reason.NOT_REFUNDABLE,
+    Reason.EXCEEDS_REFUNDABLE, Reason.NOT_AN_AUTHORIZATION, Reason.AUTHORIZATION_EXPIRED, Reason.ALREADY_CAPTURED,
+    Reason.ALREADY_VOIDED, Reason.EXCEEDS_AUTHORIZED, Reason.USER_LIMIT_EXCEEDED, Reason.BANK_LIMIT_EXCEEDED,
+    Reason.ALREADY_SETTLED, Reason.REQUEST_ALREADY_PAID, Reason.REQUEST_CANCELLED, Reason.REQUEST_EXPIRED,
+    Reason.MANDATE_CHARGE_LIMIT_EXCEEDED, Reason.MANDATE_PERIOD_LIMIT_EXCEEDED, Reason.MANDATE_REVOKED,
+    Reason.MANDATE_EXPIRED, Reason.PAYER_DISABLED, Reason.API_KEY_LIMIT_EXCEEDED, Reason.PERIOD_NOT_SUPPORTED,
+}  # fmt: skip
+"""The reasons for which the gateway can decline without asking a bank."""
 WITHOUT_PAYER = names_of(MERCHANT_ONLY)
 """The transaction kinds for payment requests. Their records contain the merchant in place of a payer."""
 _NODE_EVENTS_MAX = 10_000
@@ -228,8 +210,7 @@ def _is_unasked(trace: PaymentTrace, banks: Sequence[BankTrace]) -> bool:
     # A revocation also declines a charge whose votes are on their way, which only the banks' records show.
     has_record = any(each.key.epoch == trace.epoch for bank in banks for each in bank.transactions)
     has_vote = trace.payer_voted_at_us or trace.payee_voted_at_us
-    reasons = {*_GATEWAY_RULES, Reason.PAYER_ACCOUNT_NOT_FOUND, Reason.PAYEE_ACCOUNT_NOT_FOUND}
-    return trace.payment.reason in reasons and not (has_vote or has_record)
+    return trace.payment.reason in _GATEWAY_RULES and not (has_vote or has_record)
 
 
 def describe_transaction(trace: PaymentTrace) -> list[str]:
@@ -342,7 +323,8 @@ def _conclude_from_trace(evidence: Evidence, trace: PaymentTrace) -> str:
             if each.key.epoch == trace.epoch
             and each.reason == payment.reason == payment_pb2.DECLINE_REASON_BANK_UNAVAILABLE
         )
-        return f"It was not {done}: {heuristic or next(unable, '') or _explain_decline(payment)}"
+        cause = explain_decline(payment.reason, payment.payer_account, payment.payee_account)
+        return f"It was not {done}: {heuristic or next(unable, cause)}"
     vote = _PREPARED, trace.epoch  # A hold of an earlier attempt is no vote on this one.
     voted = {bank.bank for bank in evidence.banks for it in bank.transactions if (it.state, it.key.epoch) == vote}
     if missing := [bank for bank in _banks_of(payment) if bank not in voted]:
@@ -365,39 +347,6 @@ def _conclude_without_trace(evidence: Evidence) -> str:
         reason = f" ({item.reason})" if item.reason else ""
         facts.append(f"the client's outbox lists it as {item.state.name.lower().replace('_', ' ')}{reason}")
     return "; ".join(["Its outcome is not confirmed", *facts, gateway])
-
-
-def _explain_decline(payment: payment_pb2.Payment) -> str:
-    banks = _banks_of(payment)
-    amount = format_money(payment.amount_minor, payment.currency)
-    is_by_payer = Kind(payment.kind) in ORDERED_BY_PAYER and not payment.reversed_by
-    orderer = payment.payer_account if is_by_payer else "its initiator"
-    explanations: dict[int, str] = {
-        Reason.BANK_UNAVAILABLE: "the gateway did not receive every bank's vote before the deadline",
-        Reason.INSUFFICIENT_FUNDS: f"{banks[0]} found less than {amount} available on {payment.payer_account}",
-        Reason.PAYER_ACCOUNT_NOT_FOUND: f"the registry or {banks[0]} has no account {payment.payer_account}",
-        Reason.PAYEE_ACCOUNT_NOT_FOUND: f"the registry or {banks[-1]} has no account {payment.payee_account}",
-        Reason.CURRENCY_MISMATCH: f"the currency of one of the accounts is not {payment.currency}",
-        Reason.BALANCE_LIMIT_EXCEEDED: f"{banks[-1]} would have exceeded its ceiling, or a balance the maximum",
-        Reason.ABORTED_BY_BANK: (
-            "a bank had already recorded this attempt as aborted, or another attempt was still in doubt"
-        ),
-        Reason.NOT_AUTHORIZED: f"a bank could not verify that {orderer} authorized it",
-        Reason.ACCOUNT_EXISTS: f"{payment.payee_account} already exists",
-        Reason.OPENING_BALANCE_DIFFERS: f"{payment.payee_account} already exists with a different opening balance",
-        Reason.ACCOUNT_FROZEN: f"{payment.payer_account} is frozen",
-        Reason.ACCOUNT_CLOSED: f"{payment.payer_account} is closed",
-        Reason.PAYEE_CANNOT_RECEIVE: f"{payment.payee_account} is frozen or closed",
-        Reason.ACCOUNT_NOT_EMPTY: f"{payment.payer_account} still contains money, or is about to receive some",
-        Reason.DECLINED_BY_BANK: (
-            f"{banks[0]} keeps its own ledger, which refused the debit for an internal reason"
-        ),
-        Reason.MANAGED_BY_BANK: (
-            f"{banks[0]} keeps its own ledger, so this operation must be performed in that ledger"
-        ),
-        **_GATEWAY_RULES,
-    }
-    return explanations.get(payment.reason, f"the reason code {payment.reason} is unknown to this release")
 
 
 def _banks_in_state(evidence: Evidence, state: int) -> list[str]:

@@ -26,6 +26,7 @@ from nodes.core.users.registry import User
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.live import LiveRegistry
+from nodes.presentation.declines import explain_decline
 from nodes.security.tokens import TokenIssuer
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_tables import RegistryWrites
@@ -35,16 +36,13 @@ _IN_FLIGHT_MAX = 500
 """Bounds the delay of the payments that share a batch with them."""
 _POLL_INTERVAL_S = 0.05
 _RETRY_INTERVAL_S = 0.5
-_REFUSALS = {
-    Reason.OPENING_BALANCE_DIFFERS: "it was opened with another balance; set that balance in users.json",
-    Reason.MANAGED_BY_BANK: "the bank has its own ledger; set the opening balance to 0 in users.json",
-    Reason.CURRENCY_MISMATCH: "the bank's ledger uses a different currency",
-    Reason.BALANCE_LIMIT_EXCEEDED: (
-        "the opening balance would exceed the bank's ceiling; lower the balance, or raise the ceiling and restart"
-        " the cluster"
-    ),
+_REMEDIES = {
+    Reason.CURRENCY_MISMATCH: "",
+    Reason.BALANCE_LIMIT_EXCEEDED: "; lower the opening balance, or raise the ceiling and restart the cluster",
+    Reason.OPENING_BALANCE_DIFFERS: "; set that balance in users.json",
+    Reason.MANAGED_BY_BANK: "; set the opening balance to 0 in users.json",
 }
-"""The declines that another attempt would repeat."""
+"""The declines that another attempt would repeat, and what an operator can do about them."""
 _WARNINGS_MAX = 5
 
 
@@ -92,7 +90,7 @@ class AccountOpener:
                 text = f"{bank} will open its new accounts ({count:,} pending) once it has connected"
                 yield NodeWarning(WarningCode.ACCOUNTS_PENDING, text, bank)
         for (user, bank), (_, reason) in list(self._refused.items())[:_WARNINGS_MAX]:
-            text = f"{bank} refuses to open the account of {user}: {_REFUSALS[reason]}"
+            text = f"{bank} refuses to open the account of {user}: {explain_decline(reason)}{_REMEDIES[reason]}"
             yield NodeWarning(WarningCode.ACCOUNT_REFUSED, text, bank)
 
     async def run(self) -> None:
@@ -157,7 +155,7 @@ class AccountOpener:
                     opened.append(opening)
                 elif isinstance(answer, IdempotencyConflict) or (isinstance(answer, Decided) and answer.replayed):
                     openings.append(opening)
-                elif reason is not None and reason in _REFUSALS:
+                elif reason is not None and reason in _REMEDIES:
                     self._refused[opening.payee, opening.payee_bank] = opening.amount_minor, reason
                 else:
                     is_complete = False

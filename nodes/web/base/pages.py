@@ -23,6 +23,7 @@ from interbank.v1 import checkout_pb2
 from nodes.core import kinds
 from nodes.core.closed_loop.short_references import short_reference
 from nodes.presentation import cautions
+from nodes.presentation.declines import explain_decline
 from nodes.presentation.explain import describe_request_state
 from nodes.presentation.html import template_environment
 from nodes.presentation.mandates import PERIODS
@@ -101,7 +102,7 @@ def load_templates(*packages: str) -> jinja2.Environment:
     templates.globals["language"] = lambda: i18n.language_tag(i18n.current_locale.get())
     templates.globals["cautions"] = cautions
     templates.filters.update(time=_format_time, account=_format_account)
-    templates.filters.update(reason=describe_decline, sentence=to_sentence)
+    templates.filters.update(reason=describe_decline, cause=explain_decline, sentence=to_sentence)
     templates.filters.update(view=PaymentView.from_proto, role=describe_role, enum=_enum_name)
     templates.filters.update(qr_code=_to_qr_code, public_qr_code=_to_public_qr_code)
     templates.filters.update(request_state=describe_request_state, transaction_id=transaction_id_from_key)

@@ -75,47 +75,6 @@ _BY_CODE = {
     "unavailable": N_("The service is unavailable at the moment"),
 }
 _OTHER_ERROR = N_("An error has occurred. If it happens again, contact the operator")
-_DECLINES = {
-    "insufficient_funds": N_("There is not enough money in the account"),
-    "payer_account_not_found": N_("The payer's account does not exist"),
-    "payee_account_not_found": N_("The payee's account does not exist"),
-    "currency_mismatch": N_("One of the accounts is in another currency"),
-    "bank_unavailable": N_("A bank is not responding (try again later)"),
-    "balance_limit_exceeded": N_("The payee's balance would exceed its limit"),
-    "aborted_by_bank": N_("A bank interrupted the payment (try again)"),
-    "not_authorized": N_("The bank could not verify the approval (log in again)"),
-    "not_refundable": N_("Only a completed payment can be refunded"),
-    "exceeds_refundable": N_("The amount is more than what is left to refund"),
-    "not_an_authorization": N_("Only a reservation can be captured or released"),
-    "authorization_expired": N_("The reservation has expired"),
-    "already_captured": N_("The reservation has already been captured"),
-    "already_voided": N_("The reservation has already been released"),
-    "exceeds_authorized": N_("The amount is more than what was reserved"),
-    "user_limit_exceeded": N_(
-        "The limit for one payment or for today is exceeded (pay less, or ask for a higher limit)"
-    ),
-    "bank_limit_exceeded": N_("The payer's bank cannot send this amount at the moment (try again later)"),
-    "account_frozen": N_("The account is frozen (contact the operator)"),
-    "account_closed": N_("The account is closed (use another account)"),
-    "payee_cannot_receive": N_("The payee's account cannot receive payments (ask for another account)"),
-    "account_not_empty": N_("The account still has a balance or unfinished payments"),
-    "already_settled": N_("The amount has already been settled"),
-    "account_exists": N_("The account already exists"),
-    "opening_balance_differs": N_("The account was opened with a different balance"),
-    "request_already_paid": N_("The payment request has already been paid"),
-    "request_cancelled": N_("The payment request was cancelled"),
-    "request_expired": N_("The payment request has expired"),
-    "mandate_charge_limit_exceeded": N_("The mandate's limit per charge is exceeded"),
-    "mandate_period_limit_exceeded": N_("The mandate's limit for this period is exceeded"),
-    "mandate_revoked": N_("The mandate was revoked"),
-    "mandate_expired": N_("The mandate has expired"),
-    "payer_disabled": N_("The payer's access is disabled"),
-    "declined_by_bank": N_("The bank has refused the payment (contact the bank)"),
-    "managed_by_bank": N_("Only the bank can make this change"),
-    "api_key_limit_exceeded": N_("The API key's daily limit is exceeded"),
-    "period_not_supported": N_("A bank does not support this billing period"),
-}
-_OTHER_DECLINE = N_("The reason is unknown")
 
 
 class FormError(InvalidArgument):
@@ -153,7 +112,7 @@ def explain(error: Exception) -> str:
 
 def describe_decline(reason: str) -> str:
     """Describe a decline reason, such as ``account_frozen``, in the customer's language, with no full stop."""
-    return describe_reason(reason) if _is_english() else _(_DECLINES.get(reason, _OTHER_DECLINE))
+    return _(describe_reason(reason))
 
 
 def to_sentence(message: str) -> str:

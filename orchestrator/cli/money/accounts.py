@@ -21,6 +21,7 @@ from nodes.core.closed_loop.batches import is_derived_id
 from nodes.core.closed_loop.short_references import parse_short_reference
 from nodes.core.kinds import FROM_BANK, FUNDING
 from nodes.core.models import BY_OPERATOR, Kind, Reason
+from nodes.presentation.declines import explain_decline
 from orchestrator.cli.money.bank_statements import deposit_statement
 from orchestrator.cli.money.funding_files import deposit_file, withdraw_file
 from orchestrator.cli.options import Group, by_option, folder_option, output_option
@@ -30,15 +31,6 @@ from orchestrator.output.errors import DECLINED, FAILED, OK
 
 _RETRY_FOR_S = 30.0
 _SUMS = "posted", "held", "reserved", "available"
-_ADVICE = {
-    "payer_account_not_found": "there is no such account",
-    "payee_account_not_found": "there is no such account",
-    "payee_cannot_receive": "the account is frozen or closed",
-    "balance_limit_exceeded": "the bank would exceed its ceiling, which only its own host can raise",
-    "account_not_empty": "void its authorizations and withdraw its balance first",
-    "managed_by_bank": "this bank has its own ledger, so the institution must make this change in that ledger",
-    "bank_unavailable": "when the bank is available, try again with a new --id",
-}
 
 
 @click.group(cls=Group)
@@ -307,8 +299,11 @@ def _order(call: Callable[[Any], Any], request: Any, output: str) -> None:
     outcome = "declined" if reason else "committed"
     recipient = f" to {decided.payee_account}" if decided.reversed_by else ""
     explanation = getattr(response, "explanation", "")
-    why = [explanation] if explanation else [reason.replace("_", " "), _ADVICE.get(reason)]
-    details = [f"{name}: {kind}{amount}{recipient} {outcome}", *why]
+    details = [f"{name}: {kind}{amount}{recipient} {outcome}"]
+    if reason:
+        details.append(explanation or explain_decline(decided.reason))
+    if Reason(decided.reason) is Reason.BANK_UNAVAILABLE:
+        details.append("when the bank is available, try again with a new --id")
     replay = " (the recorded outcome of this --id; nothing was done again)" if response.replayed else ""
     fields = {"payment_id": decided.payment_id, "kind": kind, "account": name, "outcome": outcome}
     fields |= {
@@ -318,5 +313,5 @@ def _order(call: Callable[[Any], Any], request: Any, output: str) -> None:
         "currency": decided.currency,
     }
     fields |= {"explanation": explanation} if explanation else {}
-    print_result(output, ": ".join(filter(None, details)) + replay, **fields, replayed=response.replayed)
+    print_result(output, ": ".join(details) + replay, **fields, replayed=response.replayed)
     sys.exit(DECLINED if reason else OK)

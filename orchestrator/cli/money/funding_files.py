@@ -11,6 +11,7 @@ from interbank.money import format_money
 from interbank.names import payment_id_from_key
 from nodes.core.closed_loop.batches import describe_largest
 from nodes.core.models import Kind, Reason
+from nodes.presentation.declines import explain_decline
 from orchestrator.cli.options import by_option, folder_option, ignore_column_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import Progress, print_result
@@ -77,7 +78,6 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
     def command(
         *, file: Path, dry_run: bool, yes: bool, output: str, folder: ClusterFolder, **options: Any
     ) -> None:
-        from nodes.bank_statements.transfers import describe_declined_deposit
         from nodes.spreadsheets.funding_file import read_funding_file
         from orchestrator.admin.client import connect_gateway
         from orchestrator.admin.money.funding_file import preview_file, run_plan
@@ -114,8 +114,7 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
         declined_lines = {result.row.line for result in declined}
         committed = [row.amount_minor for row in plan.rows if row.line not in declined_lines]
         lines = [
-            f"{file}, line {result.row.line}: {result.row.account} declined:"
-            f" {describe_declined_deposit(result.reason)}"
+            f"{file}, line {result.row.line}: {result.row.account} declined: {explain_decline(result.reason)}"
             for result in declined
         ]
         lines.append(f"committed: {_total(committed, config.currency)}")

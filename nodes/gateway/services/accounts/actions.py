@@ -15,7 +15,7 @@ from nodes.core.kinds import FROM_BANK, FUNDING
 from nodes.core.models import Kind, Reason, Transaction
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.accounts.reversals import (
-    explain_decline,
+    explain_reversal,
     find_reversal,
     read_available,
     read_refundable,
@@ -25,6 +25,7 @@ from nodes.gateway.services.payments.operator_orders import parse_change
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
 from nodes.gateway.services.users.actions import describe_names, find_user
 from nodes.presentation import cautions
+from nodes.presentation.declines import explain_decline
 from nodes.rpc.errors import FailedPrecondition, invalid_fields
 
 _DUPLICATE_AGE_MAX_US = 24 * 3600 * 10**6
@@ -102,7 +103,7 @@ async def _refuse_if_made_by_hand(request: pb.ChangeAccountRequest, engine: Paym
 def _judge_change(response: pb.ChangeAccountResponse) -> Outcome:
     if response.payment.outcome == OUTCOME_COMMITTED:
         return DONE
-    reason = Reason(response.payment.reason).name.lower().replace("_", " ")
+    reason = explain_decline(response.payment.reason)
     return proposal_pb2.PROPOSAL_STATE_REFUSED, f"the transaction was declined ({reason})"
 
 
@@ -131,7 +132,7 @@ async def _describe_reversal(request: pb.ReversePaymentRequest, scope: Scope) ->
     refund, original = await find_reversal(scope.engine, request)
     rest_minor = await read_refundable(scope.engine, original)
     if not rest_minor or refund.amount_minor > rest_minor:
-        raise FailedPrecondition(await explain_decline(scope.engine, original, Reason.EXCEEDS_REFUNDABLE))
+        raise FailedPrecondition(await explain_reversal(scope.engine, original, Reason.EXCEEDS_REFUNDABLE))
     money = partial(format_money, currency=original.currency)
     # The remainder can only shrink while the proposal waits.
     amount = f"up to {money(rest_minor)}" if refund.is_remainder else money(refund.amount_minor)

@@ -17,21 +17,13 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.payments.balances import read_accounts
 from nodes.gateway.services.payments.lookup import find_original, parse_id
 from nodes.gateway.services.payments.operator_orders import parse_order
+from nodes.presentation.declines import explain_decline
 from nodes.rpc.errors import RpcError, invalid_fields
 
 _ALTERNATIVES = {
     Kind.DEPOSIT: "; to correct a deposit, withdraw the amount",
     Kind.WITHDRAWAL: "; to correct a withdrawal, deposit the amount",
     Kind.AUTHORIZATION: "; to release an authorization, void it",
-}
-_DECLINES = {
-    Reason.ACCOUNT_FROZEN: "{source} is frozen; unfreeze it, and try again",
-    Reason.ACCOUNT_CLOSED: "{source} is closed, so it cannot return the money",
-    Reason.PAYEE_CANNOT_RECEIVE: "{target} is frozen or closed, so it cannot receive the money",
-    Reason.BANK_LIMIT_EXCEEDED: "the bank of {source} would exceed its net debit cap; settle, and try again",
-    Reason.BALANCE_LIMIT_EXCEEDED: "the bank of {target} would exceed its ceiling",
-    Reason.BANK_UNAVAILABLE: "a bank did not answer in time; try again",
-    Reason.NOT_AUTHORIZED: "a bank did not accept the order; check that both banks run release 3.0 or later",
 }
 
 
@@ -64,7 +56,7 @@ async def read_available(engine: PaymentEngine, original: Transaction) -> int | 
     return None
 
 
-async def explain_decline(engine: PaymentEngine, original: Transaction, reason: Reason) -> str:
+async def explain_reversal(engine: PaymentEngine, original: Transaction, reason: Reason) -> str:
     """Tell an operator why a reversal of ``original`` was declined. Any amount in the text is the current one."""
     source, target = f"{original.payee}@{original.payee_bank}", f"{original.payer}@{original.payer_bank}"
     if reason is Reason.EXCEEDS_REFUNDABLE:
@@ -75,4 +67,4 @@ async def explain_decline(engine: PaymentEngine, original: Transaction, reason: 
         available_minor = await read_available(engine, original)
         available = "too little" if available_minor is None else format_money(available_minor, original.currency)
         return f"{source} has {available} available; reverse a smaller amount, or try again later"
-    return _DECLINES.get(reason, reason.name.lower().replace("_", " ")).format(source=source, target=target)
+    return explain_decline(reason, source, target)

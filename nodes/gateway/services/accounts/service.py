@@ -16,7 +16,7 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.rejections import rejection_error
 from nodes.gateway.services.accounts import actions
-from nodes.gateway.services.accounts.reversals import explain_decline, find_reversal
+from nodes.gateway.services.accounts.reversals import explain_reversal, find_reversal
 from nodes.gateway.services.payments.balances import list_banks_of
 from nodes.gateway.services.payments.codec import payment_to_proto
 from nodes.gateway.services.payments.lookup import find_original, parse_id
@@ -96,7 +96,7 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
         decision = answer.decision
         [decided] = await self._engine.query(lambda state: encode_payments(state.store, [decision], BY_OPERATOR))
         explanation = (
-            "" if decision.is_committed else await explain_decline(self._engine, original, decision.reason)
+            "" if decision.is_committed else await explain_reversal(self._engine, original, decision.reason)
         )
         return pb.ReversePaymentResponse(payment=decided, replayed=answer.replayed, explanation=explanation)
 

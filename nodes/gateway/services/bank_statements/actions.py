@@ -14,7 +14,6 @@ from nodes.bank_statements.transfers import count_and_total, describe_retries, d
 from nodes.core.closed_loop.bank_transfers import State
 from nodes.core.closed_loop.batches import describe_largest, is_final_decline
 from nodes.core.closed_loop.batches import shorten as list_some
-from nodes.core.models import Reason
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
 from nodes.gateway.registry.people import read_owner_names
@@ -31,6 +30,7 @@ from nodes.gateway.services.bank_statements.outcomes import (
 )
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
 from nodes.presentation.cautions import warn_of_transfer
+from nodes.presentation.declines import explain_decline
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument
 
 
@@ -217,7 +217,7 @@ def _summarize_import(request: pb.ImportStatementRequest) -> object:
 def _judge_resolution(response: pb.ResolveTransferResponse) -> Outcome:
     if not response.transfer.reason:
         return DONE
-    reason = Reason(response.transfer.reason).name.lower().replace("_", " ")
+    reason = explain_decline(response.transfer.reason)
     return proposal_pb2.PROPOSAL_STATE_REFUSED, f"the deposit was declined ({reason})"
 
 

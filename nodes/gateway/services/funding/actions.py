@@ -21,6 +21,7 @@ from nodes.gateway.services.funding.codec import parse_batch, parse_run, parse_w
 from nodes.gateway.services.funding.payouts import check_payout
 from nodes.gateway.services.funding.preview import match_batch, preview_batch, refuse_contradictions
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
+from nodes.presentation.declines import explain_decline
 
 
 async def _describe(request: RunBatchRequest, scope: Scope) -> Description:
@@ -83,9 +84,9 @@ async def _list_steps(
         if progress.is_done:
             state = proposal_pb2.STEP_STATE_DONE
         elif progress.decision and not progress.error:
-            why = progress.decision.reason.name.capitalize().replace("_", " ")
+            why = explain_decline(progress.decision.reason)
             if is_final_decline(progress.decision, proposed_after):
-                state, note = proposal_pb2.STEP_STATE_DECLINED, why
+                state, note = proposal_pb2.STEP_STATE_DECLINED, why[0].upper() + why[1:]
             else:
                 note += f" · Last attempt: {why}"
         return proposal_pb2.ProposalStep(

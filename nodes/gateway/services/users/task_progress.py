@@ -16,6 +16,7 @@ from nodes.gateway.fields import check_field, parse_name
 from nodes.gateway.registry.idempotency import KeyedRequest, KeyUse, check_key
 from nodes.gateway.services.funding.attempts import Series, load_outcomes, load_series
 from nodes.gateway.services.users import codec
+from nodes.presentation.declines import explain_decline
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, NotFound, Unavailable
 from nodes.storage.interface import GatewayStore
 
@@ -51,13 +52,6 @@ async def load_closures(account: str, state: GatewayState) -> Series:
 def shows_closure(decision: Decision) -> bool:
     """Return whether a decision has closed its account, or has found it closed."""
     return decision.transaction.kind is Kind.CLOSE and decision.reason in (Reason.NONE, Reason.ACCOUNT_CLOSED)
-
-
-def explain(decision: Decision) -> str:
-    """Return the reason for a decline in a few words."""
-    if decision.reason is Reason.BALANCE_LIMIT_EXCEEDED:
-        return "the bank's ceiling would be exceeded"
-    return decision.reason.name.lower().replace("_", " ")
 
 
 # -- preconditions --------------------------------------------------------------
@@ -256,5 +250,5 @@ def _transfer_step(action: str, account: str, amount_minor: int, outcome: Decisi
     step = _step(action, account, is_done=outcome is not None)
     step.amount_minor = outcome.transaction.amount_minor if outcome else amount_minor
     if outcome and not outcome.is_committed:
-        step.state, step.note = STEP_STATE_DECLINED, f"No money has moved: {explain(outcome)}."
+        step.state, step.note = STEP_STATE_DECLINED, f"No money has moved: {explain_decline(outcome.reason)}."
     return step

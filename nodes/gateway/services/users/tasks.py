@@ -38,6 +38,7 @@ from nodes.gateway.services.funding.funder import Funder
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.users import codec
 from nodes.gateway.services.users import task_progress as tasks
+from nodes.presentation.declines import explain_decline
 from nodes.rpc.context import Caller, current_caller
 from nodes.rpc.errors import Aborted, FailedPrecondition, ResourceExhausted, Unavailable
 
@@ -124,7 +125,7 @@ class UserTasks:
                 if not decision.is_committed:
                     raise FailedPrecondition(
                         f"the withdrawal of {format_money(row.amount_minor, self._access.currency)} from"
-                        f" {row.account} was declined ({tasks.explain(decision)}): do not pay out that amount, and"
+                        f" {row.account} was declined ({explain_decline(decision.reason)}): do not pay out that amount, and"
                         " start again on the user's page"
                     )
             for bank in amounts:
@@ -149,7 +150,7 @@ class UserTasks:
         closure = Transaction(series.next_id(), *terms, other_initiator=BY_OPERATOR, actor=why[0])
         if not tasks.shows_closure(decision := (await self._submitter.submit(closure)).decision):
             raise FailedPrecondition(
-                f"{name}@{bank} could not be closed ({tasks.explain(decision)}): open the user's page, which"
+                f"{name}@{bank} could not be closed ({explain_decline(decision.reason)}): open the user's page, which"
                 " shows what has been withdrawn, and start again"
             )
 

@@ -202,7 +202,9 @@ async def change_account(
         context = {"problem": problem, "is_unknown": error.may_have_moved, "payment_id": order.payment_id}
         return page(request, "accounts_answer.html.j2", problem.status, **context)
     if result.outcome == "declined":
-        return page(request, "accounts_answer.html.j2", 402, declined=result, payment_id=new_payment_id())
+        return page(
+            request, "accounts_answer.html.j2", 402, declined=response.payment, payment_id=new_payment_id()
+        )
     amount = [str(result.amount)] if result.amount_minor else []
     options = "--id", result.payment_id, "--reason", order.reason, "--by", session.user
     command = shlex.join(["./cluster", "account", order.verb, account, *amount, *options])

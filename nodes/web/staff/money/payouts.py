@@ -28,7 +28,6 @@ from nodes.http_server.statements import RowPages, download_csv
 from nodes.presentation.settlement import summary_to_json
 from nodes.web.base.pages import load_page, page
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
-from nodes.web.customers.wallet.payment import REASONS
 from nodes.web.staff.money.settlement import Number, read_stalls
 from nodes.web.staff.state import CurrentStaffConsole, StaffConsole
 
@@ -155,7 +154,7 @@ async def show_payouts(
     window = await _read_window(console, session, number)
     unfinished = await _find_unfinished(console, session, number)
     payouts = await _read_payouts(console, session, window)
-    context = {"window": summary_to_json(window), "payouts": payouts, "unfinished": unfinished, "reasons": REASONS}
+    context = {"window": summary_to_json(window), "payouts": payouts, "unfinished": unfinished}
     return page(request, "payouts.html.j2", 200, **context)
 
 

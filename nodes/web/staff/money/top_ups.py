@@ -33,7 +33,6 @@ from nodes.web.staff.people import load_owners
 _CANDIDATES_MAX = 20
 _WORDS = {
     "describe_state": bank_transfers.describe_state,
-    "describe_declined_deposit": bank_transfers.describe_declined_deposit,
     "describe_retries": bank_transfers.describe_retries,
     "count_and_total": bank_transfers.count_and_total,
 }
