@@ -7,6 +7,7 @@ import builtins
 import collections.abc
 import google.protobuf.descriptor
 import google.protobuf.internal.containers
+import google.protobuf.internal.enum_type_wrapper
 import google.protobuf.message
 import interbank.v1.payment_pb2
 import sys
@@ -18,6 +19,34 @@ else:
     import typing_extensions
 
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+
+class _FundingError:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _FundingErrorEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_FundingError.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    FUNDING_ERROR_UNSPECIFIED: _FundingError.ValueType  # 0
+    """The row has no error, or one without a code."""
+    FUNDING_ERROR_UNKNOWN_ACCOUNT: _FundingError.ValueType  # 1
+    """The account does not exist."""
+    FUNDING_ERROR_INACTIVE_ACCOUNT: _FundingError.ValueType  # 2
+    """The account is frozen or closed."""
+    FUNDING_ERROR_CHANGED_AMOUNT: _FundingError.ValueType  # 3
+    """The batch has already committed another amount for the account."""
+
+class FundingError(_FundingError, metaclass=_FundingErrorEnumTypeWrapper):
+    """The kind of error in a row of a batch."""
+
+FUNDING_ERROR_UNSPECIFIED: FundingError.ValueType  # 0
+"""The row has no error, or one without a code."""
+FUNDING_ERROR_UNKNOWN_ACCOUNT: FundingError.ValueType  # 1
+"""The account does not exist."""
+FUNDING_ERROR_INACTIVE_ACCOUNT: FundingError.ValueType  # 2
+"""The account is frozen or closed."""
+FUNDING_ERROR_CHANGED_AMOUNT: FundingError.ValueType  # 3
+"""The batch has already committed another amount for the account."""
+Global___FundingError: typing_extensions.TypeAlias = FundingError
 
 @typing.final
 class FundingBatch(google.protobuf.message.Message):
@@ -95,6 +124,7 @@ class FundingResult(google.protobuf.message.Message):
     TRANSACTION_ID_FIELD_NUMBER: builtins.int
     NAME_FIELD_NUMBER: builtins.int
     ERROR_FIELD_NUMBER: builtins.int
+    ERROR_CODE_FIELD_NUMBER: builtins.int
     outcome: interbank.v1.payment_pb2.Outcome.ValueType
     """`OUTCOME_COMMITTED` if the money has moved, `OUTCOME_DECLINED` if the latest attempt was declined, and
     otherwise `OUTCOME_UNSPECIFIED`.
@@ -107,6 +137,8 @@ class FundingResult(google.protobuf.message.Message):
     """The merchant name or the display name of the account's owner, if there is one."""
     error: builtins.str
     """Why the row cannot be ordered. A batch that has such a row moves no money."""
+    error_code: Global___FundingError.ValueType
+    """The kind of `error`, if it is one to which a client may want to add its own advice."""
     @property
     def row(self) -> Global___FundingRow:
         """The row. A whole balance is replaced by its amount."""
@@ -120,9 +152,10 @@ class FundingResult(google.protobuf.message.Message):
         transaction_id: builtins.str = ...,
         name: builtins.str = ...,
         error: builtins.str = ...,
+        error_code: Global___FundingError.ValueType = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["row", b"row"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["error", b"error", "name", b"name", "outcome", b"outcome", "reason", b"reason", "row", b"row", "transaction_id", b"transaction_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["error", b"error", "error_code", b"error_code", "name", b"name", "outcome", b"outcome", "reason", b"reason", "row", b"row", "transaction_id", b"transaction_id"]) -> None: ...
 
 Global___FundingResult: typing_extensions.TypeAlias = FundingResult
 

@@ -33,7 +33,7 @@ import unicodedata
 from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from enum import Enum, auto
+from enum import Enum, IntEnum, auto
 from itertools import count
 from typing import NamedTuple, TypeVar
 from uuid import UUID
@@ -180,6 +180,15 @@ def _number(items: Iterable[tuple[int, _Item]]) -> dict[tuple[int, int], _Item]:
     return {(amount_minor, next(counters[amount_minor])): item for amount_minor, item in items}
 
 
+class ErrorCode(IntEnum):
+    """The kind of a row's error. The values match interbank.v1.FundingError."""
+
+    NONE = 0
+    UNKNOWN_ACCOUNT = 1
+    INACTIVE_ACCOUNT = 2
+    CHANGED_AMOUNT = 3
+
+
 class Funds(NamedTuple):
     """The state of an account at its bank."""
 
@@ -198,8 +207,7 @@ class Progress:
     decision: Decision | None = None
     """The row's committed transaction, or else its latest decline."""
     case: Case = Case.LEFT
-    is_unknown: bool = False
-    """Whether a preview has found that the row's account does not exist."""
+    error_code: ErrorCode = ErrorCode.NONE
 
     @property
     def is_done(self) -> bool:
@@ -275,6 +283,7 @@ class Batch:
         for progress, (case, committed, decline) in zip(progresses, verdicts, strict=True):
             progress.case, progress.decision = case, decline
             progress.error = self._describe_error(account, case, committed, waiting)
+            progress.error_code = ErrorCode.CHANGED_AMOUNT if case is Case.CHANGED else ErrorCode.NONE
             if case in (Case.DONE, Case.MATCHED):
                 amount_minor = sum(decision.transaction.amount_minor for decision in committed)
                 progress.row, progress.decision = progress.row._replace(amount_minor=amount_minor), committed[0]
@@ -317,7 +326,9 @@ class Batch:
                 )
         left = [progress for progress in rows if progress.is_left and (progress.row.amount_minor or not funds)]
         if left and (problem := self._find_problem([progress.row for progress in left], funds, lookalikes)):
-            left[0].error, left[0].is_unknown = f"{account} {problem}", funds is None
+            left[0].error = f"{account} {problem}"
+            if not (funds and funds.is_active):
+                left[0].error_code = ErrorCode.INACTIVE_ACCOUNT if funds else ErrorCode.UNKNOWN_ACCOUNT
 
     def _find_problem(
         self, rows: list[Row], funds: Funds | None, lookalikes: Container[tuple[str, int, str]]

@@ -47,6 +47,11 @@ ACCESS_FIELDS = (
 class RegistryError(Exception):
     """A change conflicts with the current contents of the registry. The message gives the cause and the remedy."""
 
+    def __init__(self, message: str, *, reason: str = "") -> None:
+        super().__init__(message)
+        self.reason = reason
+        """A code from docs/reference/status-codes.md, by which a command can add its own advice."""
+
 
 # -- records --------------------------------------------------------------------
 
@@ -515,12 +520,13 @@ def check_user(user: User) -> User:
         other = "a password" if user.password_digest else "the role customer"
         raise RegistryError(
             f"{user.name} would have both a subject and {other}, but only an operator or an auditor"
-            " without a password can have an OIDC subject: see `cluster user set --help`"
+            " without a password can have an OIDC subject: remove one of the two"
         )
     if user.passkeys and user.password_digest:
         raise RegistryError(
             f"{user.name} logs in with a passkey, and therefore cannot have a password: if the user has lost all"
-            f" passkeys, run `cluster user invite {user.name}`, or add --remove-passkeys"
+            " passkeys, invite the user again, or remove the passkeys when you set the password",
+            reason="HAS_PASSKEY",
         )
     if user.merchant and user.role != Role.CUSTOMER:
         raise RegistryError(

@@ -10,6 +10,7 @@ from interbank.connection import REQUEST_BYTES_MAX
 from interbank.v1.funding_pb2 import FundingBatch, FundingResult, FundingRow, RunBatchRequest
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, TransactionKind
 from nodes.common.errors import CommandError
+from nodes.core.closed_loop.batches import ErrorCode
 from nodes.core.models import Kind
 from nodes.spreadsheets.funding_file import FundingFile
 from orchestrator.admin.client import AdminClient
@@ -19,6 +20,10 @@ _PART_ROWS = 100
 """A part is full at this size, so that the progress bar moves."""
 _PART_BYTES_MAX = REQUEST_BYTES_MAX - 1024
 _ANOTHER_RUN = "another run has ordered these rows: repeat the command to see what is left"
+_ADVICE: dict[int, str] = {
+    ErrorCode.UNKNOWN_ACCOUNT: ": `cluster account ls` lists the accounts",
+    ErrorCode.CHANGED_AMOUNT: " (the batch name is the value of --id)",
+}
 
 
 class Plan(NamedTuple):
@@ -50,7 +55,7 @@ def preview_file(gateway: AdminClient, kind: Kind, key: str, file: FundingFile, 
                 raise
             raise CommandError(f"no money was moved, because {error}: repeat the command later") from None
         results, warnings = list(preview.results), [*warnings, *preview.warnings]
-    errors = file.errors + [(result.row.line, result.error) for result in results if result.error]
+    errors = file.errors + [(result.row.line, result.error + _ADVICE.get(result.error_code, "")) for result in results if result.error]
     left = [result.row for result in results if result.outcome != OUTCOME_COMMITTED and result.row.amount_minor]
     by_account: dict[str, list[FundingRow]] = {row.account: [] for row in left}
     for result in results:

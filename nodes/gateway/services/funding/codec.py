@@ -101,6 +101,7 @@ def results_to_proto(
     for progress, row in zip(progresses, rows, strict=True):
         result = pb.FundingResult(row=row, name=names.get(progress.row.account, ""), error=progress.error)
         result.row.account, result.row.amount_minor = progress.row.account, progress.row.amount_minor
+        result.error_code = pb.FundingError.ValueType(progress.error_code)
         if decision := progress.decision:
             result.outcome = Outcome.ValueType(decision.outcome)
             result.reason = DeclineReason.ValueType(decision.reason)

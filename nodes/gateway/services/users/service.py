@@ -99,7 +99,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         try:
             return await self._engine.query(function)
         except RegistryError as error:
-            raise FailedPrecondition(str(error)) from None
+            raise FailedPrecondition(str(error), reason=error.reason) from None
 
     # -- apply ------------------------------------------------------------------
 

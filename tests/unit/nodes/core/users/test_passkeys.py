@@ -25,8 +25,9 @@ def test_users_json_changes_the_other_fields_but_sets_no_password_beside_a_passk
         WITH_PHONE, DeclaredUser(WITH_PHONE.name, Role.CUSTOMER, "new", is_disabled=True), [], "priya", "INR"
     )
     assert (written.is_disabled, written.password_digest, written.passkeys) == (True, "", WITH_PHONE.passkeys)
-    with pytest.raises(RegistryError, match="--remove-passkeys"):
+    with pytest.raises(RegistryError) as refused:
         check_user(replace(WITH_PHONE, password_digest="new"))
+    assert refused.value.reason == "HAS_PASSKEY"
 
 
 def test_the_first_passkey_and_securing_end_the_credentials_but_a_further_passkey_does_not():

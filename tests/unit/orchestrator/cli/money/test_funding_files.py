@@ -154,6 +154,12 @@ def test_a_changed_amount_of_a_completed_row_is_an_error_and_a_changed_account_g
     assert "alice@HDFC" in warning
 
 
+def test_the_command_adds_its_own_advice_to_the_errors_of_the_gateway(operator):
+    operator.run("bob@HDFC;1")
+    changed, unknown = operator.run("bob@HDFC;2", "nobody@HDFC;2").stderr.splitlines()[-2:]
+    assert ("--id" in changed, "cluster account ls" in unknown) == (True, True)
+
+
 def test_a_declined_row_is_tried_again(operator):
     operator.decline_deposits()
     result = operator.run("alice@HDFC;1", options=["--yes"])

@@ -79,8 +79,9 @@ async def test_a_session_alone_adds_no_passkey(switch):
 
 async def test_no_password_returns_through_a_reset_or_users_json(switch):
     alice, _ = await switch.add_first()
-    with pytest.raises(FailedPrecondition, match="--remove-passkeys"):
+    with pytest.raises(FailedPrecondition) as refused:
         await switch.gateway.change("alice", password_hash=NEW_HASH)
+    assert refused.value.reason == "HAS_PASSKEY"
     declared = replace(entry("alice", accounts={"ICICI": 5}), password_hash=NEW_HASH)
     await switch.gateway.apply([declared])
     for password in ("alice123", "new"):
