@@ -41,7 +41,7 @@ INVALID_LINES = {
     "pay bob 5 from ICICI": "'bob' is not an account",
     "pay bob@HDFC 0 from ICICI": "error: amount: must be more than 0",
     "pay bob@NOWHERE 5 from ICICI": "there is no bank 'NOWHERE'",
-    "pay nobody@HDFC 5 from ICICI": "payee account not found",
+    "pay nobody@HDFC 5 from ICICI": "the payee's account does not exist",
     "pay bob@HDFC 5 from NOWHERE": "there is no bank 'NOWHERE'",
     "balance NOWHERE": "there is no bank 'NOWHERE'",
     "payment 01890a5d-ac96-774b-bcce-b302099a8057": "alice has no payment",

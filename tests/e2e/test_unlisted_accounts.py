@@ -33,8 +33,8 @@ def test_an_unlisted_account_is_declined_and_reported_until_the_advice_of_doctor
         )
         offline = audit("--files"), cluster.run("doctor", expect=None).stdout
         cluster.run("up")
-        assert "payee account not found" in pay("cafe@ICICI")
-        assert "payee account not found" in pay("zo@ICICI")
+        assert "the payee's account does not exist" in pay("cafe@ICICI")
+        assert "the payee's account does not exist" in pay("zo@ICICI")
         expected = [("registry", "cafe@ICICI"), ("registry", "zo@ICICI")]
         assert audit() == audit(*incremental) == offline[0] == expected
         cluster.run("backup")

@@ -13,6 +13,7 @@ from babel.messages.extract import extract_from_file
 from babel.messages.pofile import read_po, write_po
 from jinja2 import nodes
 
+from interbank.models import REASON_TEXTS
 from nodes.web.base.i18n import LOCALES_FOLDER
 
 CUSTOMER_PAGES = LOCALES_FOLDER.parent, LOCALES_FOLDER.parents[1] / "customers"
@@ -36,12 +37,14 @@ def _find_sources(pattern: str) -> list[Path]:
 
 
 def extract() -> Catalog:
-    """Return all messages that the customers' pages mark for translation."""
+    """Return all messages that the customers' pages mark for translation, and the reasons for declines."""
     source, options = Catalog(), {"trimmed": "true", "newstyle_gettext": "true", "silent": "false"}
     for pattern, method in (("*.py", "python"), ("*.j2", "jinja2.ext:babel_extract")):
         for path in _find_sources(pattern):
             for _line, message, _comments, context in extract_from_file(method, path, options=options):
                 source.add(message, context=context)
+    for text in REASON_TEXTS.values():
+        source.add(text)
     return source
 
 

@@ -159,8 +159,8 @@ def judge_rows(
     def gather(index: int, row: Row) -> _Records:
         latest = outcomes.get(row.row_id) if row.row_id else declines.get(row.amount_minor)
         decline = latest if latest and _fits(kind, row, latest) else None
-        records = _Records(of_row_id.get(row.row_id, ()), paired.get(index, ()), decline)
-        return records._replace(is_ambiguous=is_ambiguous, left_over=left_over) if index == first_unpaired else records
+        own = of_row_id.get(row.row_id, ()), paired.get(index, ()), decline
+        return _Records(*own, is_ambiguous, left_over) if index == first_unpaired else _Records(*own)
 
     verdicts = [_judge(kind, row, gather(index, row)) for index, row in enumerate(rows)]
     is_whole_balance_paid = first_unpaired is not None and verdicts[first_unpaired].case is Case.MATCHED
@@ -168,7 +168,7 @@ def judge_rows(
 
 
 def _fits(kind: Kind, row: Row, decision: Decision) -> bool:
-    """Return whether a decision has the kind, the account and the amount of a row."""
+    """Return whether a decision has the kind, the account and the amount of a row. The amount 0 fits any."""
     earlier = decision.transaction
     is_same_amount = row.amount_minor in (0, earlier.amount_minor)
     return is_same_amount and (earlier.kind, account_of(earlier)) == (kind, row.account)
@@ -373,7 +373,9 @@ class Batch:
         repeated = [f"{name} ({_list_lines(rows)})" for name, rows in self.by_account.items() if len(rows) > 1]
         if repeated and not self.row_ids:
             warnings.append(f"these accounts are repeated, and every row counts: {shorten(repeated)}")
-        if assumed := [progress for progress in self.rows if progress.case is Case.MATCHED and progress.row.row_id]:
+        if assumed := [
+            progress for progress in self.rows if progress.case is Case.MATCHED and progress.row.row_id
+        ]:
             warnings.append(
                 f"{self.money(sum(progress.row.amount_minor for progress in assumed))} on {_list_lines(assumed)}"
                 f" is skipped, because this batch name has already moved the same amounts without recording"

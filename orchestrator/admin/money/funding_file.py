@@ -55,7 +55,9 @@ def preview_file(gateway: AdminClient, kind: Kind, key: str, file: FundingFile, 
                 raise
             raise CommandError(f"no money was moved, because {error}: repeat the command later") from None
         results, warnings = list(preview.results), [*warnings, *preview.warnings]
-    errors = file.errors + [(result.row.line, result.error + _ADVICE.get(result.error_code, "")) for result in results if result.error]
+    errors = file.errors + [
+        (result.row.line, result.error + _ADVICE.get(result.error_code, "")) for result in results if result.error
+    ]
     left = [result.row for result in results if result.outcome != OUTCOME_COMMITTED and result.row.amount_minor]
     by_account: dict[str, list[FundingRow]] = {row.account: [] for row in left}
     for result in results:

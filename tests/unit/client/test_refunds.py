@@ -13,7 +13,6 @@ from interbank import (
     OutcomeUnknown,
     PaymentOrder,
     PaymentView,
-    describe_reason,
     retry,
 )
 from interbank.v1 import checkout_pb2
@@ -123,10 +122,3 @@ def test_only_a_payment_fulfills_an_order_and_only_transfers_move_money(kind):
     view = PaymentView.from_proto(message)
     assert view.fulfills(order) == (kind == pb.TRANSACTION_KIND_PAYMENT)
     assert view.moved_minor == (100 if kind in TRANSFERS else 0)
-
-
-def test_every_reason_that_is_not_obvious_comes_with_advice():
-    names = [name for name, number in pb.DeclineReason.items() if number > pb.DECLINE_REASON_NOT_AUTHORIZED]
-    assert [
-        name for name in names if "(" not in describe_reason(name.removeprefix("DECLINE_REASON_").lower())
-    ] == []

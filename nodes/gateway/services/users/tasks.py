@@ -125,8 +125,8 @@ class UserTasks:
                 if not decision.is_committed:
                     raise FailedPrecondition(
                         f"the withdrawal of {format_money(row.amount_minor, self._access.currency)} from"
-                        f" {row.account} was declined ({explain_decline(decision.reason)}): do not pay out that amount, and"
-                        " start again on the user's page"
+                        f" {row.account} was declined ({explain_decline(decision.reason)}): do not pay out that"
+                        " amount, and start again on the user's page"
                     )
             for bank in amounts:
                 await self._close(user.name, bank, why)
@@ -150,8 +150,8 @@ class UserTasks:
         closure = Transaction(series.next_id(), *terms, other_initiator=BY_OPERATOR, actor=why[0])
         if not tasks.shows_closure(decision := (await self._submitter.submit(closure)).decision):
             raise FailedPrecondition(
-                f"{name}@{bank} could not be closed ({explain_decline(decision.reason)}): open the user's page, which"
-                " shows what has been withdrawn, and start again"
+                f"{name}@{bank} could not be closed ({explain_decline(decision.reason)}): open the user's page,"
+                " which shows what has been withdrawn, and start again"
             )
 
     async def _erase(

@@ -56,7 +56,9 @@ CASES = [
 # fmt: on
 
 
-@pytest.mark.parametrize(("rows", "attempts", "outcomes", "expected"), [pytest.param(*case[1:], id=case[0]) for case in CASES])
+@pytest.mark.parametrize(
+    ("rows", "attempts", "outcomes", "expected"), [pytest.param(*case[1:], id=case[0]) for case in CASES]
+)
 def test_the_records_decide_each_row(rows, attempts, outcomes, expected):
     rows = [row if isinstance(row, tuple) else ("", row) for row in rows]
     batch = match([Row("bob@HDFC", amount, "why", row_id) for row_id, amount in rows], attempts, outcomes)

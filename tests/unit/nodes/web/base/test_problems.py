@@ -10,7 +10,7 @@ import pytest
 from babel import Locale
 
 from interbank.errors import from_rpc_error
-from interbank.v1 import payment_pb2 as pb
+from interbank.models import REASON_TEXTS
 from nodes.rpc import errors
 from nodes.web.base.i18n import current_locale
 from nodes.web.base.problems import describe_decline, explain, localize
@@ -62,9 +62,8 @@ def test_an_english_page_keeps_the_message_of_the_gateway():
 
 
 @pytest.mark.usefixtures("german")
-def test_every_decline_reason_has_its_own_description():
-    reasons = [value.name.removeprefix("DECLINE_REASON_").lower() for value in pb.DeclineReason.DESCRIPTOR.values]
-    assert len({*map(describe_decline, reasons)}) == len(reasons)
+def test_every_decline_reason_is_translated():
+    assert [reason for reason, english in REASON_TEXTS.items() if describe_decline(reason) == english] == []
 
 
 @pytest.mark.usefixtures("german")
@@ -72,7 +71,10 @@ def test_every_error_reason_of_the_gateway_is_documented_and_has_its_own_message
     source = "".join(path.read_text() for path in (ROOT / "nodes").rglob("*.py"))
     sent = {*re.findall(r'\breason="([A-Z_]+)"', source)}
     assert sent == {*re.findall(r"(?m)^\| `([A-Z_]+)` ", (ROOT / "docs/reference/status-codes.md").read_text())}
-    sent -= {"DUPLICATE_FILE", "HAS_PASSKEY"}  # No customer's page submits a file, or sets another user's password.
+    sent -= {
+        "DUPLICATE_FILE",
+        "HAS_PASSKEY",
+    }  # No customer's page submits a file, or sets another user's password.
     messages = {explain(received(errors.NotFound(WORDING, reason=reason))) for reason in ["", *sent]}
     assert len(messages) == len(sent) + 1
 

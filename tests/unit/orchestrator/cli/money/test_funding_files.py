@@ -156,7 +156,7 @@ def test_a_changed_amount_of_a_completed_row_is_an_error_and_a_changed_account_g
 
 def test_the_command_adds_its_own_advice_to_the_errors_of_the_gateway(operator):
     operator.run("bob@HDFC;1")
-    changed, unknown = operator.run("bob@HDFC;2", "nobody@HDFC;2").stderr.splitlines()[-2:]
+    changed, unknown = str(operator.run("bob@HDFC;2", "nobody@HDFC;2").exception).splitlines()[-2:]
     assert ("--id" in changed, "cluster account ls" in unknown) == (True, True)
 
 
