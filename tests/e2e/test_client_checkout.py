@@ -134,6 +134,6 @@ def test_the_shell_takes_a_subscription_from_its_request_to_its_revocation(clust
     shown = cluster.shell("bob", *lines, "history during 2020-01")
     assert (shown.count("charged"), shown.count("captured")) == (1, 0)
     assert re.search("revoked by bob.*No payments", shown, re.DOTALL)
-    assert "Not charged: mandate revoked" in cluster.shell("shop", f"charge {mandate_id} 1", expect=3)
+    assert "Not charged: the mandate was revoked" in cluster.shell("shop", f"charge {mandate_id} 1", expect=3)
     entries = cluster.shell("bob", "statement at HDFC --format camt053").split("<Ntry>")
     assert sum("<Cd>RDDT</Cd>" in entry for entry in entries) == 2  # with the capture

@@ -231,7 +231,7 @@ def test_people_see_no_balance_that_is_not_known_and_are_told_why(tmp_path, open
         assert "has its own ledger" in statement
         assert "opening" not in statement
         refused = cluster.run("account", "freeze", "bob@HDFC", "--reason", "case 12", expect=3)
-        assert "this bank has its own ledger" in refused.stderr
+        assert "keeps its own ledger" in refused.stderr
         page = open_page(cluster, "alice", "/account/statement")
         expect(page.get_by_text("This bank has its own ledger")).to_have_count(1)
         expect(page.get_by_text("Opening balance")).to_have_count(1)

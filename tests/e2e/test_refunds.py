@@ -40,7 +40,7 @@ def test_the_payer_cannot_void_an_authorization_and_gets_it_back_when_it_expires
     short = transaction_id_from_key("short", "alice")
     shown = cluster.shell("bob", f"payment {short}", f"capture {short}", expect=3)
     assert "authorized ₹5.00, expired\nExpired by " in shown
-    assert "Not captured: authorization expired (ask the payer" in shown
+    assert "Not captured: the reservation has expired (ask the payer" in shown
 
 
 async def test_concurrent_refunds_of_the_asyncio_client_return_only_what_it_captured(cluster):

@@ -136,7 +136,7 @@ def test_payments_queued_under_a_password_and_a_key_are_paid_once_under_another_
 
 def test_queued_payments_wait_for_the_daily_limit_but_a_new_one_is_declined(cluster, outbox):
     secret, before = create_key(cluster, "read", "pay", limit_minor=500).secret, balance_minor(cluster)
-    assert "api key limit exceeded" in shell(cluster, secret, "pay bob@HDFC 6 from ICICI", expect=3).lower()
+    assert "daily limit is exceeded" in shell(cluster, secret, "pay bob@HDFC 6 from ICICI", expect=3).lower()
     queue(outbox, 300, 300, 100)
     assert "2 still waiting, to be sent in this order: a queued payment of ₹3.00 exceeds the ₹2.00" in shell(
         cluster, secret, "balance"
