@@ -55,6 +55,11 @@ class Payout:
         return self.result.row.account
 
     @property
+    def is_inactive(self) -> bool:
+        """Whether the payout is blocked because the account is frozen or closed."""
+        return self.result.error_code == pb.FUNDING_ERROR_INACTIVE_ACCOUNT
+
+    @property
     def withdrawn_minor(self) -> int:
         """The sum of the withdrawals since the window was closed."""
         return sum(withdrawal.amount_minor for withdrawal in self.withdrawals)
