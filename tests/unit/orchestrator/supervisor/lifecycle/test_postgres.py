@@ -57,7 +57,7 @@ def test_the_server_ends_with_its_killed_parent_and_starts_again(config):
     program = f"""
 import os, pathlib
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.supervisor import postgres
+from orchestrator.supervisor.lifecycle import postgres
 with postgres.running(load_config(pathlib.Path({str(config.folder.config)!r}))):
     os.kill(os.getpid(), 9)
 """
