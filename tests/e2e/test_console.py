@@ -180,7 +180,7 @@ def test_a_phone_shows_all_of_a_customers_pages_without_scrolling_sideways(clust
     paid = send(api, "alice@HDFC", "bob@HDFC", 1, "W" * 140)
     cluster.shell("bob", "pay alice@HDFC 999999999999 from HDFC memo yacht", expect=3)
     page = open_page(cluster, "bob", viewport={"width": 390, "height": 844})
-    expect(page.get_by_role("row").filter(has_text="yacht")).to_contain_text("declined insufficient funds")
+    expect(page.get_by_role("row").filter(has_text="yacht")).to_contain_text("not enough money")
     cut_off = "all => all.filter(it => it.scrollWidth > it.clientWidth + 1).map(it => it.className)"
     for path in ("/account", "/account/statement", "/account/webhooks", "/security", f"/payments/{paid}"):
         page.goto(path)

@@ -199,6 +199,7 @@ def test_no_more_is_offered_than_is_available_and_the_report_tells_the_refund_fr
     change(cluster, frozen, "freeze")
     offered = offers(cluster, window)
     assert (offered[refunding], frozen in offered) == (1000, False)
+    assert "The account is frozen or closed." in cluster.eve.get(f"{window}/payouts").text
     assert pay_out(cluster, window, {refunding: 1000}).location
     following = close_window(cluster)
     row = download(cluster, following)[refunding]
