@@ -3,11 +3,7 @@
 from collections.abc import Callable
 
 from interbank.money import AMOUNT_MAX
-from interbank.names import (
-    USER_NAME_RULE,
-    fold_user,
-    is_user_name,
-)
+from interbank.names import USER_NAME_RULE, fold_user, is_user_name
 from interbank.sanitize import validate_memo
 from nodes.rpc.errors import invalid_fields
 

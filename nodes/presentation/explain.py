@@ -22,14 +22,7 @@ from interbank.v1.checkout_pb2 import PaymentRequest
 from interbank.v1.operator_pb2 import BankTrace, PaymentTrace
 from nodes.common.local_time import format_with_offset
 from nodes.control.codes import EventCode, ReasonCode
-from nodes.core.kinds import (
-    CUSTOMER_TRANSFERS,
-    FUNDING,
-    GATEWAY_ONLY,
-    MERCHANT_ONLY,
-    STATUS_CHANGES,
-    names_of,
-)
+from nodes.core.kinds import CUSTOMER_TRANSFERS, FUNDING, GATEWAY_ONLY, MERCHANT_ONLY, STATUS_CHANGES, names_of
 from nodes.core.models import Kind, Outcome, Reason
 from nodes.core.process_names import GATEWAY
 from nodes.presentation.declines import explain_decline

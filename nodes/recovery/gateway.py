@@ -26,13 +26,7 @@ from nodes.recovery.access import end_sessions
 from nodes.recovery.bank_transfers import reopen_bank_transfers
 from nodes.recovery.copies import Copy
 from nodes.recovery.manifest import Backup
-from nodes.recovery.replay import (
-    Heads,
-    TrustedLog,
-    next_timeline,
-    raise_epoch,
-    replay_log,
-)
+from nodes.recovery.replay import Heads, TrustedLog, next_timeline, raise_epoch, replay_log
 from nodes.recovery.rescue import BuildTrial, Rescue
 from nodes.recovery.survey import Ledger, abandoned, examine_authentic_logs, find_proven_loss
 from nodes.recovery.truncation import record_truncation

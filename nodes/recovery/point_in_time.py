@@ -49,13 +49,7 @@ from nodes.gateway.services.events.webhooks import explain_ended_grant
 from nodes.gateway.services.member_banks.retirement import find_obligations
 from nodes.recovery.access import end_sessions, page_users
 from nodes.recovery.bank_transfers import take_bank_transfers_back
-from nodes.recovery.gateway import (
-    WENT_BACK_NOTE,
-    GatewayRecovery,
-    read_action_times,
-    read_time,
-    record_gateway,
-)
+from nodes.recovery.gateway import WENT_BACK_NOTE, GatewayRecovery, read_action_times, read_time, record_gateway
 from nodes.recovery.manifest import Backup
 from nodes.recovery.replay import next_timeline, raise_epoch
 from nodes.recovery.truncation import record_truncation

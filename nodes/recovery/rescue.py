@@ -47,13 +47,7 @@ from nodes.core.validation import ProtocolError
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.gateway.batch import cancelled_debts
 from nodes.recovery.copies import AlteredDatabase
-from nodes.recovery.rules import (
-    RebuiltRecords,
-    rebuild_decisions,
-    recover_windows,
-    settle_again,
-    trace_journals,
-)
+from nodes.recovery.rules import RebuiltRecords, rebuild_decisions, recover_windows, settle_again, trace_journals
 from nodes.recovery.survey import Ledger
 from nodes.storage import Grouping
 from nodes.storage.copy import current_totals, pages

@@ -37,11 +37,7 @@ from nodes.core.models import (
     VoteKind,
 )
 from nodes.core.settlement import Clearing
-from nodes.core.validation import (
-    EPOCH_MAX,
-    ProtocolError,
-    validate_keys,
-)
+from nodes.core.validation import EPOCH_MAX, ProtocolError, validate_keys
 
 EPOCH_KEY = "x-epoch"
 """The metadata in which the gateway states its epoch when it opens a Transact stream."""

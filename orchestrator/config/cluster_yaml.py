@@ -3,10 +3,7 @@
 from difflib import get_close_matches
 from pathlib import Path
 
-from pydantic import (
-    BaseModel,
-    ValidationError,
-)
+from pydantic import BaseModel, ValidationError
 
 from interbank.sanitize import decode_text
 from nodes.common.errors import ConfigError
@@ -28,9 +25,7 @@ from orchestrator.config.schema import (
     ServerConfig,
 )
 from orchestrator.config.strict_yaml import YamlDocument
-from orchestrator.config.topology import (
-    ClusterConfig,
-)
+from orchestrator.config.topology import ClusterConfig
 
 
 def load_config(path: Path) -> ClusterConfig:

@@ -5,20 +5,13 @@ from collections.abc import Iterator, Mapping
 from itertools import product
 from typing import TypeVar
 
-from pydantic import (
-    ValidationError,
-)
+from pydantic import ValidationError
 
 from interbank.money import normalize_currency, parse_amount
-from interbank.names import (
-    fold_user,
-    split_address,
-)
+from interbank.names import fold_user, split_address
 from nodes.core.process_names import API, CONSOLE, GATEWAY, LEDGER, POSTGRES
 from nodes.core.users.passkeys import passkey_host
-from orchestrator.config.field_types import (
-    SUPERVISED,
-)
+from orchestrator.config.field_types import SUPERVISED
 from orchestrator.config.schema import (
     DEFAULT_CURRENCY,
     NO_CAP,
@@ -37,9 +30,7 @@ from orchestrator.config.schema import (
     WebConfig,
 )
 from orchestrator.config.strict_yaml import KeyPath, YamlDocument
-from orchestrator.config.topology import (
-    ClusterConfig,
-)
+from orchestrator.config.topology import ClusterConfig
 
 _LOCAL_HOST = re.compile(r"localhost|127\..*|0\.0\.0\.0|::1?")
 SectionT = TypeVar("SectionT", bound=Section)

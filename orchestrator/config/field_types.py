@@ -9,11 +9,7 @@ from collections.abc import Callable
 from ipaddress import ip_network
 from typing import Annotated
 
-from pydantic import (
-    AfterValidator,
-    BeforeValidator,
-    ValidationInfo,
-)
+from pydantic import AfterValidator, BeforeValidator, ValidationInfo
 
 from interbank.money import normalize_currency
 from interbank.names import (
@@ -29,10 +25,7 @@ from interbank.names import (
 )
 from nodes.common.location import parse_postgres_url
 from nodes.core.process_names import API, CONSOLE, CUSTOMER_CONSOLE
-from nodes.core.users.providers import (
-    DISCOVERY_RULE,
-    is_endpoint,
-)
+from nodes.core.users.providers import DISCOVERY_RULE, is_endpoint
 from orchestrator.output.formats import parse_duration
 
 URL_FILE_PARAMETERS = ("sslrootcert", "sslcert", "sslkey", "sslcrl")

@@ -8,21 +8,11 @@ duration is a number of seconds, and an optional text that was omitted is an emp
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import (
-    AfterValidator,
-    BaseModel,
-    BeforeValidator,
-    ConfigDict,
-)
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict
 
 from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S
 from interbank.money import parse_amount
-from interbank.names import (
-    normalize_bic,
-    normalize_iban,
-    parse_time_zone,
-    split_address,
-)
+from interbank.names import normalize_bic, normalize_iban, parse_time_zone, split_address
 from nodes.core.clocks import IDLE_TIMEOUT_DEFAULT_S, MAX_OFFSET_DEFAULT_S
 from nodes.core.closed_loop.top_up import HOLDER_MAX, TEXT_MAX, normalize_line
 from nodes.core.process_names import CONSOLE

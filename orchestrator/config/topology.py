@@ -6,23 +6,16 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote, urlsplit
 
-from pydantic import (
-    PrivateAttr,
-)
+from pydantic import PrivateAttr
 
-from interbank.names import (
-    split_address,
-)
+from interbank.names import split_address
 from nodes.common.errors import CommandError
 from nodes.common.location import Location, LogLocation, PostgresLocation
 from nodes.core.process_names import API, CONSOLE, CUSTOMER_CONSOLE, GATEWAY, POSTGRES
 from nodes.core.users.providers import STAFF
 from nodes.security.outgoing_proxy import Proxy
 from orchestrator.config import offsite_address
-from orchestrator.config.field_types import (
-    LOOPBACK_HOST,
-    SUPERVISED,
-)
+from orchestrator.config.field_types import LOOPBACK_HOST, SUPERVISED
 from orchestrator.config.links import Link, list_routes
 from orchestrator.config.paths import SANDBOX_MARKER, ClusterFolder, Deployment, ExampleLedger
 from orchestrator.config.schema import (

@@ -12,13 +12,7 @@ from nodes.common.files import atomic_write
 from nodes.core.process_names import API, CONSOLE, GATEWAY
 from orchestrator.config.schema import ReplicaConfig
 from orchestrator.config.topology import ClusterConfig, Member
-from orchestrator.deploy.processes import (
-    Files,
-    monitoring_files,
-    prepare_sources,
-    relocate,
-    replace_nodes,
-)
+from orchestrator.deploy.processes import Files, monitoring_files, prepare_sources, relocate, replace_nodes
 
 GRPC_PORT = 50052
 MONITORING_PORT = 9464

@@ -11,12 +11,7 @@ from nodes.common.process import EXIT_CONFIG, EXIT_RECOVER, EXIT_TEMPFAIL
 from nodes.core.process_names import GATEWAY
 from orchestrator.config.schema import ReplicaConfig
 from orchestrator.config.topology import ClusterConfig
-from orchestrator.deploy.checks import (
-    NOT_SUPERVISED,
-    reject_databases,
-    reject_ledgers,
-    select_for_firewall,
-)
+from orchestrator.deploy.checks import NOT_SUPERVISED, reject_databases, reject_ledgers, select_for_firewall
 from orchestrator.deploy.firewall import FIREWALL_SCRIPT, firewall_script, list_callers
 from orchestrator.deploy.operator_files import FIRST_START_ARGUMENTS, backup_arguments
 from orchestrator.deploy.processes import (

@@ -4,10 +4,7 @@ from interbank.names import fold_user, is_user_name
 from interbank.v1 import access_pb2
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.rpc.context import current_caller, current_principal
-from nodes.rpc.errors import (
-    PermissionDenied,
-    invalid_fields,
-)
+from nodes.rpc.errors import PermissionDenied, invalid_fields
 
 
 def resolve_subject(audit: PaymentAuditLog, requested: str) -> str:

@@ -18,13 +18,7 @@ from typing import NamedTuple
 from interbank.tls import Tls
 from nodes.common.platform import short_socket_path
 from nodes.common.tasks import first_to_end
-from nodes.control.client import (
-    Message,
-    Nodes,
-    encode_request,
-    parse_response,
-    read_nodes,
-)
+from nodes.control.client import Message, Nodes, encode_request, parse_response, read_nodes
 from nodes.control.codes import EventCode
 from nodes.control.node_status import Counters, Health, NodeSpec, NodeStatus
 from nodes.control.probes import HealthProbe, create_probe

@@ -6,11 +6,7 @@ from pathlib import Path
 import click
 
 from interbank.sanitize import escape_unprintable
-from orchestrator.cli.options import (
-    folder_option,
-    lifeline_option,
-    output_option,
-)
+from orchestrator.cli.options import folder_option, lifeline_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.errors import AUDIT_FAILED

@@ -15,13 +15,7 @@ from nodes.common.errors import CommandError
 from nodes.common.failpoints import failpoint
 from nodes.common.lock import is_held, owner_pid
 from nodes.common.waiting import Deadline, poll
-from nodes.control.client import (
-    Nodes,
-    SupervisorNotRunning,
-    SupervisorTimeout,
-    read_nodes,
-    stream_command,
-)
+from nodes.control.client import Nodes, SupervisorNotRunning, SupervisorTimeout, read_nodes, stream_command
 from nodes.core.process_names import GATEWAY
 from orchestrator.config.paths import COMMIT_LOG, README, ClusterFolder
 

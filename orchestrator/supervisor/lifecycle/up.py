@@ -59,11 +59,7 @@ from orchestrator.supervisor.fingerprint import PROGRAM_CHANGED, has_program_cha
 from orchestrator.supervisor.lifecycle.example_ledger import ensure_example_ledgers
 from orchestrator.supervisor.lifecycle.planner import addable_banks, cluster_settings, make_plan
 from orchestrator.supervisor.lifecycle.postgres import ensure_databases
-from orchestrator.supervisor.lifecycle.preflight import (
-    record_stores,
-    require_usable_databases,
-    restrict_access,
-)
+from orchestrator.supervisor.lifecycle.preflight import record_stores, require_usable_databases, restrict_access
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.postmaster import find_programs
 from orchestrator.supervisor.process import child_environment, module_command, open_output

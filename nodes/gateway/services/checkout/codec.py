@@ -9,21 +9,12 @@ from interbank.money import EXPONENTS, PAYMENT_MAX, fold_currency
 from interbank.names import USER_NAME_RULE, fold_user, is_user_name, split_account
 from interbank.v1 import checkout_pb2 as pb
 from nodes.core.mandates import ENDS_AT_MAX_US, format_mandate_id
-from nodes.core.models import (
-    Decision,
-    Kind,
-    MandateTerms,
-    Period,
-    RequestTerms,
-    Transaction,
-)
+from nodes.core.models import Decision, Kind, MandateTerms, Period, RequestTerms, Transaction
 from nodes.core.payment_requests import REQUEST_DEFAULT_S, REQUEST_MAX_S, SECRET_BYTES
 from nodes.core.users.registry import Merchant
 from nodes.core.validation import FieldViolation, ValidationError, annotate, format_payment_id, validate_follow_on
 from nodes.gateway.services.payments.codec import memo_of, metadata_of, payment_id_from_request
-from nodes.gateway.services.payments.request_codec import (
-    format_link,
-)
+from nodes.gateway.services.payments.request_codec import format_link
 from nodes.rpc.errors import PermissionDenied, invalid_fields
 from nodes.wire.codec import mandate_terms_from_proto, mandate_terms_to_proto, timestamp_to_proto
 

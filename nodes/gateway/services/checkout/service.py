@@ -47,12 +47,7 @@ from nodes.gateway.services.checkout import codec
 from nodes.gateway.services.checkout.mandates import describe_mandates, find_grant, list_mandates
 from nodes.gateway.services.checkout.transfers import Transfers
 from nodes.gateway.services.payments.codec import payment_id_from_request, payment_to_proto
-from nodes.gateway.services.payments.history import (
-    read_page,
-    remember_filter,
-    resume_filter,
-    searching,
-)
+from nodes.gateway.services.payments.history import read_page, remember_filter, resume_filter, searching
 from nodes.gateway.services.payments.lookup import find_earlier, not_found, parse_request_id
 from nodes.gateway.services.payments.request_codec import (
     parse_link,

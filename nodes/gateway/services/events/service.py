@@ -29,12 +29,7 @@ from nodes.gateway.services.payments.history import remember_filter, resume_filt
 from nodes.gateway.services.tills.takings import DailySales
 from nodes.gateway.services.tills.view import read_till
 from nodes.rpc.context import Context, current_caller, current_principal
-from nodes.rpc.errors import (
-    RETRY_AFTER_S,
-    NotFound,
-    Unavailable,
-    invalid_fields,
-)
+from nodes.rpc.errors import RETRY_AFTER_S, NotFound, Unavailable, invalid_fields
 from nodes.rpc.interceptors.limits import ConcurrencyLimit
 
 _WITHOUT_BALANCES = "must be true, because the bank has its own ledger and its statements contain no balances"

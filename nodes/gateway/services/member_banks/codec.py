@@ -3,13 +3,7 @@
 import ssl
 from collections.abc import Collection, Iterable
 
-from interbank.names import (
-    BANK_NAME_RULE,
-    is_address_list,
-    is_bank_name,
-    normalize_bic,
-    normalize_iban,
-)
+from interbank.names import BANK_NAME_RULE, is_address_list, is_bank_name, normalize_bic, normalize_iban
 from interbank.v1 import admin_pb2 as pb
 from nodes.core.closed_loop import top_up
 from nodes.core.users.providers import (
@@ -30,11 +24,7 @@ from nodes.core.users.providers import (
     is_secret,
 )
 from nodes.core.users.registry import Bank
-from nodes.gateway.fields import (
-    check_field,
-    parse_amount,
-    parse_field,
-)
+from nodes.gateway.fields import check_field, parse_amount, parse_field
 from nodes.rpc.errors import invalid_fields
 
 

@@ -7,19 +7,13 @@ from functools import partial
 from interbank.names import fold_bank
 from interbank.v1 import bank_pb2, payment_pb2
 from nodes.core.closed_loop.top_up import reference_of
-from nodes.core.coordinator import (
-    BankUnknown,
-)
+from nodes.core.coordinator import BankUnknown
 from nodes.core.users.registry import Bank
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.rejections import rejection_error
-from nodes.rpc.errors import (
-    RETRY_AFTER_S,
-    NotFound,
-    Unavailable,
-)
+from nodes.rpc.errors import RETRY_AFTER_S, NotFound, Unavailable
 
 _SHARE_OF_DEADLINE = 0.8
 

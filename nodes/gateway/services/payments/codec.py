@@ -7,18 +7,12 @@ from msgspec import json
 
 from interbank.names import format_transaction_id
 from interbank.v1 import bank_pb2, payment_pb2
-from nodes.core.coordinator import (
-    PendingAttempt,
-)
+from nodes.core.coordinator import PendingAttempt
 from nodes.core.kinds import FUNDING, TRAITS
 from nodes.core.mandates import format_mandate_id, mandate_of
 from nodes.core.models import BY_OPERATOR, LOST_MEMO, AttemptKey, Decision, Kind, Transaction
 from nodes.core.validation import ProtocolError, ValidationError, format_payment_id, parse_payment_id
-from nodes.rpc.errors import (
-    InvalidArgument,
-    RpcError,
-    invalid_fields,
-)
+from nodes.rpc.errors import InvalidArgument, RpcError, invalid_fields
 from nodes.wire.codec import keys_from_proto, timestamp_to_proto
 
 _WITH_PUBLIC_REASON = FUNDING | {Kind.REFUND}

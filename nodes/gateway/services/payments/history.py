@@ -16,12 +16,7 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.timestamp_pb2 import Timestamp
 from msgspec.structs import replace
 
-from interbank.names import (
-    format_transaction_id,
-    normalize_account,
-    normalize_user,
-    parse_transaction_id,
-)
+from interbank.names import format_transaction_id, normalize_account, normalize_user, parse_transaction_id
 from interbank.sanitize import validate_memo
 from interbank.v1 import payment_pb2 as pb
 from nodes.core.kinds import FILTERABLE, LISTED, TRAITS

@@ -39,14 +39,7 @@ from nodes.core.validation import parse_payment_id
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.rejections import rejection_error
 from nodes.gateway.services.payments.codec import public_kind
-from nodes.rpc.errors import (
-    RETRY_AFTER_S,
-    NotFound,
-    PermissionDenied,
-    RpcError,
-    Unavailable,
-    invalid_fields,
-)
+from nodes.rpc.errors import RETRY_AFTER_S, NotFound, PermissionDenied, RpcError, Unavailable, invalid_fields
 from nodes.storage.interface import GatewayStore
 
 _CANDIDATES_MAX = 5

@@ -7,14 +7,7 @@ from contextlib import suppress
 from interbank.names import format_transaction_id, is_user_name
 from interbank.v1 import checkout_pb2 as pb
 from nodes.core.mandates import MANDATE_PREFIX, format_mandate_id
-from nodes.core.models import (
-    PAYMENT_ID_BYTES,
-    Decision,
-    IdempotencyKey,
-    Kind,
-    RequestTerms,
-    Transaction,
-)
+from nodes.core.models import PAYMENT_ID_BYTES, Decision, IdempotencyKey, Kind, RequestTerms, Transaction
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.payments.codec import memo_of, metadata_of
 from nodes.rpc.errors import NotFound, invalid_fields

@@ -22,21 +22,11 @@ from nodes.common.clock import clock
 from nodes.common.failpoints import failpoint
 from nodes.common.scheduling.batch_queue import BatchQueue
 from nodes.core.consent import fingerprint
-from nodes.core.coordinator import (
-    Answer,
-    BankUnknown,
-    Decided,
-    Request,
-)
+from nodes.core.coordinator import Answer, BankUnknown, Decided, Request
 from nodes.core.follow_ons import AUTHORIZATION_DEFAULT_S, AUTHORIZATION_MAX_S, capture_of, refund_of, void_of
 from nodes.core.models import Consent, Kind, Transaction
 from nodes.core.payment_requests import UNDO_METADATA_KEY
-from nodes.core.validation import (
-    ValidationError,
-    add_creditor_reference,
-    parse_payment,
-    validate_follow_on,
-)
+from nodes.core.validation import ValidationError, add_creditor_reference, parse_payment, validate_follow_on
 from nodes.gateway.access import Access
 from nodes.gateway.auth.authenticator import Authenticator
 from nodes.gateway.auth.session_scope import parse_session_scope
@@ -54,14 +44,7 @@ from nodes.gateway.services.payments.submitter import Submitter, annotated
 from nodes.gateway.services.payments.views import describe_payment
 from nodes.replica.service import Finish
 from nodes.rpc.context import Caller, Context, Principal, current_caller, current_principal, peer_host
-from nodes.rpc.errors import (
-    RETRY_AFTER_S,
-    NotFound,
-    PermissionDenied,
-    ResourceExhausted,
-    RpcError,
-    invalid_fields,
-)
+from nodes.rpc.errors import RETRY_AFTER_S, NotFound, PermissionDenied, ResourceExhausted, RpcError, invalid_fields
 from nodes.rpc.interceptors.limits import admit_items
 from nodes.storage.origins import load_origins
 from nodes.wire.codec import timestamp_to_proto

@@ -14,9 +14,7 @@ from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.rejections import rejection_error
 from nodes.gateway.services.payments.lookup import find_earlier
 from nodes.rpc.context import Caller, current_caller
-from nodes.rpc.errors import (
-    invalid_fields,
-)
+from nodes.rpc.errors import invalid_fields
 from nodes.security.tokens import TokenIssuer
 
 

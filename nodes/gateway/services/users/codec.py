@@ -5,22 +5,14 @@ Every function that parses a request raises `nodes.rpc.errors.InvalidArgument` i
 
 from collections.abc import Collection, Iterable, Sequence
 
-from interbank.names import (
-    USER_NAME_RULE,
-    is_bank_name,
-    is_user_name,
-    normalize_iban,
-)
+from interbank.names import USER_NAME_RULE, is_bank_name, is_user_name, normalize_iban
 from interbank.v1 import access_pb2
 from interbank.v1 import admin_pb2 as pb
 from nodes.core.limits import UserLimits
 from nodes.core.roles import Role
 from nodes.core.users import display_names
 from nodes.core.users.merchants import parse_merchant
-from nodes.core.users.providers import (
-    IDENTIFIER_RULE,
-    is_identifier,
-)
+from nodes.core.users.providers import IDENTIFIER_RULE, is_identifier
 from nodes.core.users.registry import NO_LIMITS, OPTIONAL_FIELDS, DeclaredUser, Merchant, User, UserAccount
 from nodes.gateway.fields import check_field, parse_amount, parse_field
 from nodes.gateway.services.credentials.codec import merchant_to_proto, passkey_to_proto

@@ -18,13 +18,7 @@ from nodes.rpc.context import PASSKEY_CREDENTIAL_KEY
 from nodes.web.base.i18n import _
 from nodes.web.base.pages import load_page
 from nodes.web.base.problems import localize
-from nodes.web.base.sessions import (
-    CurrentSession,
-    adopt_session,
-    asks_for_wallet,
-    call_as_visitor,
-    login_scope,
-)
+from nodes.web.base.sessions import CurrentSession, adopt_session, asks_for_wallet, call_as_visitor, login_scope
 from nodes.web.base.state import Console, CurrentConsole
 from nodes.web.base.targets import allowed_target
 
