@@ -181,9 +181,7 @@ class Acceptor:
     """
 
     def __init__(
-        self,
-        create: Callable[[dict[str, Any]], Connection],
-        get_context: Callable[[], ssl.SSLContext | None],
+        self, create: Callable[[dict[str, Any]], Connection], get_context: Callable[[], ssl.SSLContext | None]
     ) -> None:
         self._create, self._get_context = create, get_context
         # The other half is for logs, the store, the gateway and webhooks.

@@ -109,8 +109,7 @@ def load_templates(*packages: str) -> jinja2.Environment:
     templates.filters.update(period=_period_name, describe_period=_per_request(formats.describe_period))
     templates.filters.update(money=_per_request(formats.format_money), memo=_per_request(formats.describe_memo))
     templates.filters.update(
-        term=_per_request(formats.describe_term),
-        kind_term=_per_request(formats.describe_kind),
+        term=_per_request(formats.describe_term), kind_term=_per_request(formats.describe_kind)
     )
     queries = {path: file.query for path, file in read_static_files(packages).items()}
     templates.filters.update(versioned=lambda path: f"{path}?{queries[path]}")

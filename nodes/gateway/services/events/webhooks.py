@@ -48,11 +48,7 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
     """Implements webhook.proto."""
 
     def __init__(
-        self,
-        access: Access,
-        engine: PaymentEngine,
-        audit: AuditLog,
-        get_revoked: Callable[[], RevocationList],
+        self, access: Access, engine: PaymentEngine, audit: AuditLog, get_revoked: Callable[[], RevocationList]
     ) -> None:
         self._registry = access.registry
         self._access = access

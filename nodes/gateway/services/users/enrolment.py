@@ -175,10 +175,7 @@ class CustomerService(customer_pb2_grpc.CustomerServiceServicer):
 
     async def ListCustomers(self, request: pb.ListCustomersRequest, context: Context) -> pb.ListCustomersResponse:
         """Return a page of the calling bank's customers."""
-        bank, size = (
-            self._calling_bank(),
-            min(request.page_size or USERS_PAGE, USERS_PAGE),
-        )
+        bank, size = self._calling_bank(), min(request.page_size or USERS_PAGE, USERS_PAGE)
         check_field(
             "page_token",
             not request.page_token or is_user_name(request.page_token),

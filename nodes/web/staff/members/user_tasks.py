@@ -61,10 +61,7 @@ async def show_addition(request: Request, kind: _Kind = "stall") -> Response:
 
 @router.post("/_new/merchant", dependencies=[requires_role_for("AdminService/AddUser")])
 async def add_merchant(
-    request: Request,
-    console: CurrentConsole,
-    session: CurrentSession,
-    order: Annotated[_NewMerchant, Form()],
+    request: Request, console: CurrentConsole, session: CurrentSession, order: Annotated[_NewMerchant, Form()]
 ) -> Response:
     """Add and invite a stall or a cashier, and deposit a cashier's float."""
 
