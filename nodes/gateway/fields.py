@@ -9,6 +9,7 @@ from nodes.rpc.errors import invalid_fields
 
 _LABEL_MAX = 64
 KEY_RULE = "must be up to 64 printable ASCII characters"
+PAGE_TOKEN_RULE = "must be the next_page_token of the previous page"  # noqa: S105 - not a secret
 
 
 def check_field(field: str, is_valid: bool, rule: str) -> None:

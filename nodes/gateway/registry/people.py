@@ -9,8 +9,9 @@ from interbank.deadlines import deadlines
 from nodes.core.users.display_names import DisplayName
 from nodes.core.users.name_search import NameSearch
 from nodes.core.users.registry import User
-from nodes.gateway.batch import ReadState
+from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
+from nodes.rpc.errors import NotFound
 from nodes.storage.copy import pages
 from nodes.storage.registry_tables import RegistryReader
 
@@ -100,3 +101,15 @@ async def _step(
         people = await _describe(state.store.registry, users)
         users = [user for user in users if matches(user, people[user.name])]
     return users, after
+
+
+async def require_user(name: str, state: GatewayState) -> User:
+    """Return the current record of a user. Raises `NotFound`, with advice for an operator."""
+    if (user := (await state.store.registry.load_users([name])).get(name)) is None:
+        raise NotFound(f"there is no user {name}: run `cluster user ls` to list the users")
+    return user
+
+
+async def find_user(name: str, engine: PaymentEngine) -> User | None:
+    """Return the current record of a user, if there is one."""
+    return (await engine.query(lambda state: state.store.registry.load_users([name]))).get(name)

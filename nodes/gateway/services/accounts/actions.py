@@ -14,6 +14,7 @@ from nodes.core.closed_loop.short_references import short_reference
 from nodes.core.kinds import FROM_BANK, FUNDING
 from nodes.core.models import Kind, Reason, Transaction
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.registry.people import find_user
 from nodes.gateway.services.accounts.reversals import (
     explain_reversal,
     find_reversal,
@@ -23,7 +24,7 @@ from nodes.gateway.services.accounts.reversals import (
 from nodes.gateway.services.funding.funder import find_made_by_hand, refuse_made_by_hand
 from nodes.gateway.services.payments.operator_orders import parse_change
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
-from nodes.gateway.services.users.actions import describe_names, find_user
+from nodes.gateway.services.users.actions import describe_names
 from nodes.presentation import cautions
 from nodes.presentation.declines import explain_decline
 from nodes.rpc.errors import FailedPrecondition, invalid_fields

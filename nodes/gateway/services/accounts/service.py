@@ -14,6 +14,7 @@ from nodes.core.kinds import RESERVATIONS
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Kind, Transaction
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import PAGE_TOKEN_RULE
 from nodes.gateway.rejections import rejection_error
 from nodes.gateway.services.accounts import actions
 from nodes.gateway.services.accounts.reversals import explain_reversal, find_reversal
@@ -117,7 +118,7 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
             raise invalid_fields(("status", "must be a value of the enum AccountStatus"))
         start = split_account(request.page_token) if request.page_token else ("", "")
         if start is None:
-            raise invalid_fields(("page_token", "must be the next_page_token of the previous page"))
+            raise invalid_fields(("page_token", PAGE_TOKEN_RULE))
         banks = sorted({*connections, *self._engine.banks.unregistered()})
         if bank and bank not in banks:
             raise rejection_error(BankUnknown(bank, "bank"))

@@ -22,6 +22,7 @@ from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_actor, parse_label, parse_reason
+from nodes.gateway.registry.people import require_user
 from nodes.gateway.registry.tills import require_own_key, require_stall_name
 from nodes.gateway.services.credentials import actions
 from nodes.gateway.services.credentials.codec import merchant_to_proto
@@ -164,9 +165,7 @@ class ApiKeyService(api_key_pb2_grpc.ApiKeyServiceServicer, api_key_pb2_grpc.Api
 
     async def _load(self, name: str, state: GatewayState) -> User:
         self._registry.require_open()
-        if (user := (await state.store.registry.load_users([name])).get(name)) is None:
-            raise NotFound(f"there is no user {name}: run `cluster user ls` to list the users")
-        return user
+        return await require_user(name, state)
 
     async def _list(self, name: str, state: GatewayState) -> list[pb.ApiKey]:
         user = await self._load(name, state)

@@ -26,11 +26,12 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import parse_name, parse_reason
 from nodes.gateway.registry.idempotency import check_key
 from nodes.gateway.registry.live import LiveRegistry
+from nodes.gateway.registry.people import require_user
 from nodes.gateway.services.checkout.mandates import describe_mandates
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.payments.views import describe_payments
 from nodes.rpc.context import Caller
-from nodes.rpc.errors import RETRY_AFTER_S, NotFound, Unavailable
+from nodes.rpc.errors import RETRY_AFTER_S, Unavailable
 
 PAGE_SIZE = 200
 _POLL_INTERVAL_S = 0.02
@@ -48,9 +49,7 @@ async def lock_user(
     Call this in an engine query. Raises `RpcError` if the request is invalid or the user does not exist.
     """
     name, why = parse_name(request.name), (request.actor, parse_reason(request.reason))
-    use = await check_key(request, state)
-    if (old := (await state.store.registry.load_users([name])).get(name)) is None:
-        raise NotFound(f"there is no user {name}: run `cluster user ls` to list the users")
+    use, old = await check_key(request, state), await require_user(name, state)
     # Unless the lock is marked as partial, the approved request would be mistaken for a repeat, and erase nothing.
     fingerprint = use.partial_fingerprint
     if fingerprint and old.is_disabled and old.fingerprint == fingerprint:

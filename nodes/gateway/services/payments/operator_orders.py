@@ -1,11 +1,12 @@
 """Validates the transactions that an operator orders, whether singly or as the rows of a batch."""
 
 from interbank.money import EXPONENTS, fold_currency
-from interbank.names import USER_NAME_RULE, is_user_name, split_account
+from interbank.names import split_account
 from interbank.v1 import account_pb2
 from nodes.core.kinds import FROM_BANK, FUNDING, STATUS_CHANGES
 from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Transaction
 from nodes.core.validation import ValidationError, validate_follow_on
+from nodes.gateway.fields import parse_actor
 from nodes.gateway.services.payments.codec import payment_id_from_request
 from nodes.rpc.errors import invalid_fields
 
@@ -41,8 +42,7 @@ def parse_order(
     amount_minor: int | None,
 ) -> bytes:
     """Validate the request's actor, its reason and any amount, and return its payment ID."""
-    if not is_user_name(request.actor):
-        raise invalid_fields(("actor", f"must be {USER_NAME_RULE}"))
+    parse_actor(request.actor)
     if not request.memo.strip():
         raise invalid_fields(("memo", "must state the reason for this change"))
     try:

@@ -40,7 +40,7 @@ def unknown_link() -> NotFound:
     return NotFound(message, [("link", message)])
 
 
-def parse_mandate_id(text: str, field: str = "mandate_id") -> IdempotencyKey:
+def parse_mandate_id(text: str) -> IdempotencyKey:
     """Decode a mandate ID into the idempotency key of the approval that granted the mandate.
 
     Raises `InvalidArgument` if the ID is malformed.
@@ -50,9 +50,8 @@ def parse_mandate_id(text: str, field: str = "mandate_id") -> IdempotencyKey:
         payment_id, payer = decoded[:PAYMENT_ID_BYTES], decoded[PAYMENT_ID_BYTES:].decode()
         if is_user_name(payer) and format_mandate_id((payment_id, payer)) == text:
             return payment_id, payer
-    raise invalid_fields(
-        (field, f"must be a complete and unchanged mandate ID, which begins with {MANDATE_PREFIX}")
-    )
+    rule = f"must be a complete and unchanged mandate ID, which begins with {MANDATE_PREFIX}"
+    raise invalid_fields(("mandate_id", rule))
 
 
 def status_after(ended_by: Kind | None) -> pb.PaymentRequestStatus.ValueType:

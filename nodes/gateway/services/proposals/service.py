@@ -35,6 +35,7 @@ from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.registry.people import find_user
 from nodes.gateway.services.proposals.action import (
     Action,
     Approval,
@@ -169,7 +170,7 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         return proposal
 
     async def _is_usable(self, link: ActivationLink, name: str) -> bool:
-        user = (await self._engine.query(lambda state: state.store.registry.load_users([name]))).get(name)
+        user = await find_user(name, self._engine)
         return bool(user and user.activation and user.activation.accepts(link.token, link.code, clock.now_us()))
 
     async def _add(self, held: Held, effects: list[str], caller: Caller, state: GatewayState) -> Held:

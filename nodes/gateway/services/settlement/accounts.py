@@ -23,6 +23,7 @@ from nodes.core.settlement import Window
 from nodes.core.users.registry import Merchant
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import PAGE_TOKEN_RULE
 from nodes.gateway.services.account_statements.statements import balance_changes
 from nodes.gateway.services.payments.lookup import find_window
 from nodes.rpc.errors import RETRY_AFTER_S, Unavailable, invalid_fields
@@ -80,7 +81,7 @@ async def list_window_accounts(
     if request.page_token:
         token = _PAGE_TOKEN.fullmatch(request.page_token)
         if not (token and window.after <= int(token[1]) <= window.until and is_user_name(token[2])):
-            raise invalid_fields(("page_token", "must be the next_page_token of the previous page"))
+            raise invalid_fields(("page_token", PAGE_TOKEN_RULE))
         # The open window grows, but all pages must end at the same decision.
         window, after = replace(window, until=int(token[1])), token[2]
     settings = await engine.query(lambda state: state.store.registry.newest_banks())

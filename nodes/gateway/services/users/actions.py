@@ -18,7 +18,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_name, parse_reason
 from nodes.gateway.registry.idempotency import KeyedRequest, check_key
 from nodes.gateway.registry.live import check_names
-from nodes.gateway.registry.people import load_people
+from nodes.gateway.registry.people import find_user, load_people
 from nodes.gateway.services.checkout.mandates import find_grant
 from nodes.gateway.services.credentials.revocations import lock_user
 from nodes.gateway.services.payments.request_codec import parse_mandate_id
@@ -86,11 +86,6 @@ def refuse_operator_change(request: _Granting, user: User | None) -> None:
             "this cluster requires a second approver, so the console cannot create, promote or enable an operator,"
             " or change an operator's credentials: use `cluster user` with the operator's certificate"
         )
-
-
-async def find_user(name: str, engine: PaymentEngine) -> User | None:
-    """Return the current record of a user, if there is one."""
-    return (await engine.query(lambda state: state.store.registry.load_users([name]))).get(name)
 
 
 async def _is_repeat(request: KeyedRequest, scope: Scope) -> bool:
@@ -294,11 +289,8 @@ def _describe_subject(subject: str) -> Detail:
             "Login",
             "The user no longer logs in through the staff login provider, and needs an activation link.",
         )
-    return (
-        "Login",
-        f"The person with the subject {codec.parse_subject(subject)} at the staff login provider can log in"
-        " as this user.",
-    )
+    person = f"The person with the subject {codec.parse_subject(subject)} at the staff login provider"
+    return "Login", f"{person} can log in as this user."
 
 
 def _describe_common_fields(request: _Granting, user: User | None, currency: str) -> Iterator[Detail]:

@@ -18,7 +18,7 @@ from nodes.core.users.registry import RegistryError, User, check_subjects, ident
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.fields import check_field, parse_name, parse_reason
+from nodes.gateway.fields import PAGE_TOKEN_RULE, check_field, parse_name, parse_reason
 from nodes.gateway.services.member_banks.registration import calling_bank
 from nodes.gateway.services.users.codec import USERS_PAGE, parse_display_name, parse_subject
 from nodes.rpc.context import Context, current_caller
@@ -176,11 +176,7 @@ class CustomerService(customer_pb2_grpc.CustomerServiceServicer):
     async def ListCustomers(self, request: pb.ListCustomersRequest, context: Context) -> pb.ListCustomersResponse:
         """Return a page of the calling bank's customers."""
         bank, size = self._calling_bank(), min(request.page_size or USERS_PAGE, USERS_PAGE)
-        check_field(
-            "page_token",
-            not request.page_token or is_user_name(request.page_token),
-            "must be the next_page_token of the previous page",
-        )
+        check_field("page_token", not request.page_token or is_user_name(request.page_token), PAGE_TOKEN_RULE)
         users = await self._engine.read(
             lambda state: state.store.registry.read_customers(bank, request.page_token, size + 1)
         )

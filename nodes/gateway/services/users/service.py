@@ -32,7 +32,15 @@ from nodes.gateway.access import Access
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.fields import KEY_RULE, check_field, is_key, parse_actor, parse_name, parse_reason
+from nodes.gateway.fields import (
+    KEY_RULE,
+    PAGE_TOKEN_RULE,
+    check_field,
+    is_key,
+    parse_actor,
+    parse_name,
+    parse_reason,
+)
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.registry.idempotency import KeyedRequest, KeyUse, check_key
 from nodes.gateway.registry.live import (
@@ -42,7 +50,7 @@ from nodes.gateway.registry.live import (
     secret_note,
     start_note,
 )
-from nodes.gateway.registry.people import find_users
+from nodes.gateway.registry.people import find_users, require_user
 from nodes.gateway.services.checkout.mandates import find_grant, list_mandates
 from nodes.gateway.services.credentials.activation import invite
 from nodes.gateway.services.credentials.revocations import Revoker
@@ -63,7 +71,7 @@ from nodes.gateway.services.users.task_progress import (
 from nodes.gateway.services.users.tasks import UserTasks, after_first_commit
 from nodes.gateway.services.users.users_file import plan_page
 from nodes.rpc.context import Caller, Context, current_caller, peer_host
-from nodes.rpc.errors import Aborted, FailedPrecondition, NotFound
+from nodes.rpc.errors import Aborted, FailedPrecondition
 from nodes.security.provider_check import REDIRECT_URIS_MAX, check_provider
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_change import changed_display_names
@@ -520,7 +528,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         await self._require_openable(name, accounts)
 
         async def change(state: GatewayState) -> tuple[User, ActivationLink | None, KeyUse]:
-            use, old = await check_key(request, state), await _load_user(name, state)
+            use, old = await check_key(request, state), await require_user(name, state)
             if use.earlier:
                 return *await self._repeat(old, request, use, caller, why, state), use
             new = rules.set_role(await _record_payout(old, request.paid_minor, state), role or old.role)
@@ -581,7 +589,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         response = pb.SecureUserResponse()
 
         async def lock_out(state: GatewayState) -> tuple[User, KeyUse]:
-            use, old, now_us = await check_key(request, state), await _load_user(name, state), clock.now_us()
+            use, old, now_us = await check_key(request, state), await require_user(name, state), clock.now_us()
             if use.earlier:
                 return old, use
             if request.invite:
@@ -624,7 +632,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         """Return a page of any user's mandates."""
         name = parse_name(request.user)
         query = checkout_pb2.ListMandatesRequest(page_size=request.page_size, page_token=request.page_token)
-        await self._query(partial(_load_user, name))
+        await self._query(partial(require_user, name))
         page = await self._engine.read(partial(list_mandates, query, name, BY_OPERATOR))
         return pb.ListUserMandatesResponse(mandates=page.mandates, next_page_token=page.next_page_token)
 
@@ -648,11 +656,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             not prefix or is_user_name(prefix) or is_user_name(f"{prefix}a"),
             "must be the start of a user name",
         )
-        check_field(
-            "page_token",
-            not request.page_token or is_user_name(request.page_token),
-            "must be the next_page_token of the previous page",
-        )
+        check_field("page_token", not request.page_token or is_user_name(request.page_token), PAGE_TOKEN_RULE)
         check_field("search", len(request.search) <= _SEARCH_MAX, f"must have at most {_SEARCH_MAX} characters")
         # Just before the prefix itself, since the range excludes its start.
         before = f"{prefix[:-1]}{chr(ord(prefix[-1]) - 1)}{_LAST_NAME}" if prefix else ""
@@ -737,12 +741,6 @@ async def _record_payout(user: User, paid_minor: int, state: GatewayState) -> Us
         return user
     await require_owed(user, paid_minor, state)
     return replace(user, unpaid_withdrawals=())
-
-
-async def _load_user(name: str, state: GatewayState) -> User:
-    if (user := (await state.store.registry.load_users([name])).get(name)) is None:
-        raise NotFound(f"there is no user {name}: run `cluster user ls` to list the users")
-    return user
 
 
 def _parse_why(request: KeyedRequest) -> tuple[str, str]:
