@@ -166,14 +166,9 @@ def mandate_terms_to_proto(terms: MandateTerms | None) -> checkout_pb2.MandateTe
         per_period_minor=terms.per_period_minor,
         period=checkout_pb2.Period.ValueType(terms.period),
         time_zone=terms.time_zone,
-        ends_at=_optional_time_to_proto(terms.ends_at_us),
-        starts_at=_optional_time_to_proto(terms.starts_at_us),
+        ends_at=timestamp_to_proto(terms.ends_at_us) if terms.ends_at_us else None,
+        starts_at=timestamp_to_proto(terms.starts_at_us) if terms.starts_at_us else None,
     )
-
-
-def _optional_time_to_proto(at_us: int) -> Timestamp | None:
-    seconds, microseconds = divmod(at_us, 1_000_000)
-    return Timestamp(seconds=seconds, nanos=microseconds * 1000) if at_us else None
 
 
 def mandate_terms_from_proto(message: checkout_pb2.MandateTerms) -> MandateTerms:
