@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 from uuid import UUID
 
-from interbank import Balance, ClientError, OutboxItem, OutboxState, PaymentView
+from interbank import Balance, ClientError
 from nodes.audit.checks import AuditReport, audit
 from nodes.common.errors import CommandError
 from nodes.common.location import Location
@@ -27,7 +27,7 @@ from nodes.core.history.records import BankRecords, GatewayRecords
 from nodes.core.ledger import Account, post_to
 from nodes.core.models import IdempotencyKey, Kind, Outcome
 from nodes.core.process_names import GATEWAY
-from nodes.core.settlement import Positions, check_positions, sum_paid_in
+from nodes.core.settlement import Positions
 from nodes.telemetry.archives import read_log
 from nodes.wire.codec import positions_from_proto
 from orchestrator.admin.client import connect_gateway
@@ -45,7 +45,6 @@ from orchestrator.lab.harness.workload import (
     History,
     ReadOp,
     Transaction,
-    Worker,
 )
 
 _MAX_FINDINGS = 20
@@ -260,20 +259,20 @@ def check_history(
     payments = [each for each in attempts if not each.is_conflict]
     decided = [each for each in payments if each.outcome in OUTCOMES]
     unjustified = (
-        _describe(each)
+        describe_attempt(each)
         for each in payments
         if each.outcome in (DECLINED, REJECTED)
         and each.detail != "bank_unavailable"
         and (each.detail, each.payer) != ("insufficient_funds", may_lack_funds)
     )
-    accepted_conflicts = (_describe(each) for each in conflicts if each.outcome != REJECTED)
+    accepted_conflicts = (describe_attempt(each) for each in conflicts if each.outcome != REJECTED)
     stale_reads = (
         f"{read.client}: {read.subject}: {read.value}, expected {read.minimum} to {read.maximum}"
         for read in reads
         if not read.is_consistent
     )
     last_attempts = {(each.client, each.request.payment_id, each.is_conflict): each for each in attempts}
-    incomplete = [*errors, *(_describe(each) for each in last_attempts.values() if each.outcome == UNKNOWN)]
+    incomplete = [*errors, *(describe_attempt(each) for each in last_attempts.values() if each.outcome == UNKNOWN)]
     if not any(each.outcome == COMMITTED for each in decided):
         incomplete.append("no payment committed, so this run proves nothing")
     keys = len({each.request.payment_id for each in payments})
@@ -298,10 +297,12 @@ def _changed_outcomes(decided: Iterable[Attempt]) -> Iterator[str]:
     for attempt in decided:
         first = first_attempts.setdefault(attempt.request.payment_id, attempt)
         if (first.outcome, first.detail) != (attempt.outcome, attempt.detail):
-            yield f"{_describe(attempt)}, but {first.client} had received {first.outcome} {first.detail}".rstrip()
+            received = f"{first.outcome} {first.detail}".rstrip()
+            yield f"{describe_attempt(attempt)}, but {first.client} had received {received}"
 
 
-def _describe(attempt: Attempt) -> str:
+def describe_attempt(attempt: Attempt) -> str:
+    """Return who made an attempt and how it ended, as the start of a finding."""
     detail = f" ({attempt.detail})" if attempt.detail else ""
     return f"{attempt.client}: payment {attempt.request.payment_id} was {attempt.outcome}{detail}"
 
@@ -389,52 +390,3 @@ def snapshot_positions(cluster: ClusterHandle) -> Positions:
     if not positions:
         raise CommandError("could not take a consistent snapshot of the banks: see `cluster status`")
     return positions
-
-
-def check_money(cluster: ClusterHandle, paid_in_minor: int) -> list[str]:
-    """Check that each ledger balances, that the banks agree on their positions, and that they hold the total."""
-    positions = snapshot_positions(cluster)
-    with connect_gateway(cluster.config) as gateway:
-        totals = gateway.collect_totals()
-    findings = [f"{bank.bank}: {line}" for bank in totals.banks for line in bank.discrepancies]
-    findings += [f"{bank} does not report its totals" for bank in totals.unavailable_banks]
-    findings += check_positions(positions)
-    if (paid_in := sum_paid_in(positions)) != {cluster.config.currency: paid_in_minor}:
-        findings.append(f"the accounts were opened with {paid_in}, not {paid_in_minor}")
-    return findings
-
-
-def check_replay(attempt: Attempt, worker: Worker) -> list[str]:
-    """Check that an acknowledged outcome still holds, when the payment is looked up and when it is retried."""
-    try:
-        recorded = worker.call(lambda client: client.payment(attempt.request.payment_id))
-        retried = worker.call(lambda client: client.send(attempt.request))
-    except ClientError as error:
-        return [f"{_describe(attempt)}, but now: {error}"]
-    findings = []
-    if (recorded.outcome, recorded.reason) != (attempt.outcome, attempt.detail):
-        findings.append(f"{_describe(attempt)}, but is recorded as {recorded.outcome} {recorded.reason}")
-    if (retried.outcome, retried.reason, retried.replayed) != (attempt.outcome, attempt.detail, True):
-        findings.append(f"{_describe(attempt)}, but a retry returned {retried}")
-    return findings
-
-
-def check_outbox(items: Sequence[OutboxItem], recorded: Sequence[PaymentView], *, was_saved: bool) -> list[str]:
-    """Check that the single payment of a crashed shell is not lost, duplicated, pending or misreported.
-
-    ``items`` are the payment's records in the outbox, and ``recorded`` are its records at the gateway.
-    """
-    findings = []
-    if was_saved and not items:
-        findings.append("the payment that the shell had saved is lost")
-    if len(recorded) > 1:
-        findings.append(f"one payment of the shell was made {len(recorded)} times")
-    outcomes = {view.payment_id: view.outcome for view in recorded}
-    for item in items:
-        payment_id, state = item.request.payment_id, item.state.name.lower()
-        outcome = outcomes.pop(payment_id, None)
-        if not item.state.is_final:
-            findings.append(f"the outbox still has {payment_id} as {state}")
-        if (state if item.state in (OutboxState.COMMITTED, OutboxState.DECLINED) else None) != outcome:
-            findings.append(f"the outbox has {payment_id} as {state}, the gateway as {outcome}")
-    return [*findings, *(f"{payment_id} was made, but the outbox does not have it" for payment_id in outcomes)]

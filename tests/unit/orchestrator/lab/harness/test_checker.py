@@ -17,6 +17,7 @@ from nodes.common.errors import CommandError
 from orchestrator.lab.harness import checker
 from orchestrator.lab.harness.outbox_client import attempt_from_item
 from orchestrator.lab.harness.workload import COMMITTED, DECLINED, REJECTED, UNKNOWN, Attempt, ReadOp
+from tests.crashes import checks
 from tests.support.databases import alter
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 
@@ -261,7 +262,8 @@ def test_created_or_lost_money_is_found(monkeypatch, hdfc, due, paid_in, finding
     response = respond(SimpleNamespace(banks=banks, unavailable_banks=[]))
     gateway = SimpleNamespace(take_snapshot=response, collect_totals=response)
     monkeypatch.setattr(checker, "connect_gateway", lambda _: nullcontext(gateway))
-    assert [line[: len(finding)] for line in checker.check_money(CLUSTER, 1000)] == ([finding] if finding else [])
+    monkeypatch.setattr(checks, "connect_gateway", lambda _: nullcontext(gateway))
+    assert [line[: len(finding)] for line in checks.check_money(CLUSTER, 1000)] == ([finding] if finding else [])
 
 
 def test_money_cannot_be_checked_without_a_snapshot(monkeypatch):
@@ -269,7 +271,7 @@ def test_money_cannot_be_checked_without_a_snapshot(monkeypatch):
     monkeypatch.setattr(checker, "connect_gateway", lambda _: nullcontext(gateway))
     monkeypatch.setattr("nodes.common.waiting.TIMEOUT_S", 0)
     with pytest.raises(CommandError, match="could not take a consistent snapshot"):
-        checker.check_money(CLUSTER, 1000)
+        checks.check_money(CLUSTER, 1000)
 
 
 def test_an_acknowledged_commit_must_be_recorded():
@@ -293,9 +295,7 @@ def result(outcome, *, replayed=True):
 )
 def test_an_acknowledged_outcome_must_hold_in_a_lookup_and_in_a_retry(recorded, retried, finding):
     client = SimpleNamespace(payment=respond(recorded), send=respond(retried))
-    findings = checker.check_replay(
-        attempt(UNRECORDED, COMMITTED), SimpleNamespace(call=lambda call: call(client))
-    )
+    findings = checks.check_replay(attempt(UNRECORDED, COMMITTED), SimpleNamespace(call=lambda call: call(client)))
     assert [finding in line for line in findings] == ([True] if finding else [])
 
 
@@ -319,4 +319,4 @@ def test_the_payment_of_a_crashed_shell_must_end_once_and_as_recorded(states, ou
     requests = [SimpleNamespace(payment_id=str(key)) for key in range(len(states))]
     items = [OutboxItem("alice", requests[key], OutboxState[state], "", 0.0) for key, state in enumerate(states)]
     recorded = [SimpleNamespace(payment_id=str(key), outcome=outcome) for key, outcome in enumerate(outcomes)]
-    assert checker.check_outbox(items, recorded, was_saved=was_saved) == findings
+    assert checks.check_outbox(items, recorded, was_saved=was_saved) == findings
