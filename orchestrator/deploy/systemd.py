@@ -27,7 +27,7 @@ from orchestrator.deploy.processes import (
 )
 from orchestrator.deploy.recovery import recovery_arguments
 from orchestrator.pki.hmac_keys import require_hmac_key
-from orchestrator.supervisor.lifecycle.planner import renewal_command, shipment_command
+from orchestrator.supervisor.jobs.definitions import renewal_command, shipment_command
 from orchestrator.supervisor.process import module_command
 
 _USER_NAME_MAX = 31

@@ -1,1 +1,1 @@
-"""The jobs on the supervisor's `schedule`, and the records of backups, `shipments` and `checks`."""
+"""The `definitions` of the supervisor's jobs, their `schedule`, and the records of their results."""

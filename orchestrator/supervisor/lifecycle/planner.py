@@ -14,7 +14,6 @@ from interbank.names import split_address
 from nodes.common.errors import ConfigError
 from nodes.common.location import PostgresLocation
 from nodes.control.client import Nodes
-from nodes.control.codes import EventCode
 from nodes.control.node_status import NodeSpec
 from nodes.core.clocks import MAX_OFFSET_DEFAULT_S
 from nodes.core.process_names import API, CONSOLE, GATEWAY, LEDGER, POSTGRES, WEB
@@ -25,15 +24,14 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.topology import ClusterConfig, Member
 from orchestrator.supervisor.alerts import AlertSettings
 from orchestrator.supervisor.confinement import PUBLIC_VARIABLES
-from orchestrator.supervisor.jobs.schedule import Job
-from orchestrator.supervisor.jobs.shipments import SHIPMENT_INTERVAL_S
+from orchestrator.supervisor.jobs.definitions import (
+    list_jobs,
+)
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.process import module_command
 from orchestrator.supervisor.restart_policy import RestartPolicy
 
 _DEMO_USERS_MAX = 100
-_REHEARSAL_INTERVAL_DAYS = 30
-_RENEWAL_INTERVAL_S = 12 * 3600.0
 
 
 def make_plan(config: ClusterConfig) -> Plan:
@@ -67,7 +65,7 @@ def make_plan(config: ClusterConfig) -> Plan:
             # A longer check would delay the detection of a hung node.
             payment_timeout=min(config.gateway.payment_timeout, config.liveness.hung_after),
         ),
-        jobs=_list_jobs(config),
+        jobs=list_jobs(config),
         apply_command=[
             *module_command("orchestrator"),
             "apply",
@@ -96,29 +94,6 @@ def _alert_settings(config: ClusterConfig) -> AlertSettings | None:
     if config.alerts is None or config.alert_urls_file is None:
         return None
     return AlertSettings(str(config.alert_urls_file), config.operator_name, config.time_zone, config.alerts.after)
-
-
-def _list_jobs(config: ClusterConfig) -> list[Job]:
-    jobs = [Job(EventCode.CERTIFICATE_RENEWAL, renewal_command(config.folder), interval_s=_RENEWAL_INTERVAL_S)]
-    if backups := config.backups:
-        command = [*module_command("orchestrator"), "backup", "--file", str(config.folder.config)]
-        jobs.append(Job(EventCode.BACKUP, command, at=backups.at, time_zone=config.time_zone))
-        if any(member.is_local for member in config.members_of(GATEWAY)):  # A rehearsal needs a commit log.
-            command = [*module_command("orchestrator"), "recover", "--rehearse", "--by", "supervisor"]
-            command += "--file", str(config.folder.config)
-            jobs.append(
-                Job(
-                    EventCode.REHEARSAL,
-                    command,
-                    at=backups.at,
-                    time_zone=config.time_zone,
-                    days=_REHEARSAL_INTERVAL_DAYS,
-                    after=EventCode.BACKUP,
-                )
-            )
-    if config.offsite:
-        jobs.append(Job(EventCode.SHIPMENT, shipment_command(config.folder), interval_s=SHIPMENT_INTERVAL_S))
-    return jobs
 
 
 def cluster_settings(config: ClusterConfig) -> dict[str, Any]:
@@ -157,16 +132,6 @@ def addable_banks(config: ClusterConfig, nodes: Nodes) -> list[str]:
         for name, bank in config.banks.items()
         if name not in running and bank.database != SUPERVISED and not bank.has_example_ledger
     ]
-
-
-def shipment_command(folder: ClusterFolder) -> list[str]:
-    """Return the command line that ships the backups and the commit log."""
-    return [*module_command("orchestrator"), "ship", "--quiet", "--file", str(folder.config)]
-
-
-def renewal_command(folder: ClusterFolder) -> list[str]:
-    """Return the command line that renews certificates."""
-    return [*module_command("orchestrator"), "certs", "renew", "--file", str(folder.config)]
 
 
 def proxy_command(links: list[Link]) -> list[str]:
