@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from nodes.core.closed_loop.bank_transfers import BankTransfer, State, state_of
 from nodes.core.models import Decision
-from nodes.gateway.services.funding.attempts import load_outcomes
+from nodes.gateway.services.bulk_funding.attempts import load_outcomes
 from nodes.storage.gateway_tables import BANK_TRANSFER, save_bank_transfers
 from nodes.storage.interface import GatewayStore
 

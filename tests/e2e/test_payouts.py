@@ -17,7 +17,7 @@ from playwright.sync_api import expect
 from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest
 from nodes.core.closed_loop.batches import payout_row
 from nodes.core.validation import format_payment_id
-from nodes.gateway.services.funding.attempts import Series
+from nodes.gateway.services.bulk_funding.attempts import Series
 from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.registry.apply import apply_declarations
 from orchestrator.config.cluster_yaml import load_config

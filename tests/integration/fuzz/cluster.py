@@ -84,6 +84,8 @@ from nodes.gateway.monitoring.status import GatewayStatusReporter
 from nodes.gateway.registry.live import LiveRegistry
 from nodes.gateway.services.accounts.service import AccountService
 from nodes.gateway.services.bank_statements.service import BankStatementService
+from nodes.gateway.services.bulk_funding.funder import Funder
+from nodes.gateway.services.bulk_funding.service import FundingService
 from nodes.gateway.services.checkout.service import CheckoutService
 from nodes.gateway.services.credentials.activation import ActivationService
 from nodes.gateway.services.credentials.api_keys import ApiKeyService
@@ -91,8 +93,6 @@ from nodes.gateway.services.credentials.oidc import OidcService
 from nodes.gateway.services.credentials.passkeys import PasskeyService
 from nodes.gateway.services.events.service import FeedService
 from nodes.gateway.services.events.webhooks import WebhookService
-from nodes.gateway.services.funding.funder import Funder
-from nodes.gateway.services.funding.service import FundingService
 from nodes.gateway.services.member_banks.registration import BankRegistrationService
 from nodes.gateway.services.operations.service import OperatorService
 from nodes.gateway.services.payments.files import FileService

@@ -17,9 +17,9 @@ from nodes.core.models import Reason, Vote, VoteKind
 from nodes.core.roles import Role
 from nodes.gateway.services.accounts.service import AccountService
 from nodes.gateway.services.bank_statements.service import BankStatementService
+from nodes.gateway.services.bulk_funding.funder import Funder
+from nodes.gateway.services.bulk_funding.service import FundingService
 from nodes.gateway.services.credentials.api_keys import ApiKeyService
-from nodes.gateway.services.funding.funder import Funder
-from nodes.gateway.services.funding.service import FundingService
 from nodes.gateway.services.operations.service import OperatorService
 from nodes.gateway.services.proposals.gate import ApprovalGate, may_need_approval
 from nodes.gateway.services.proposals.service import AwaitingApproval, ProposalService

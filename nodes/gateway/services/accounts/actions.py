@@ -21,7 +21,7 @@ from nodes.gateway.services.accounts.reversals import (
     read_available,
     read_refundable,
 )
-from nodes.gateway.services.funding.funder import find_made_by_hand, refuse_made_by_hand
+from nodes.gateway.services.bulk_funding.funder import find_made_by_hand, refuse_made_by_hand
 from nodes.gateway.services.payments.operator_orders import parse_change
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
 from nodes.gateway.services.users.actions import describe_names

@@ -36,8 +36,8 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.bank_statements.codec import check_actor, entry_of, entry_to_proto, parse_statement
-from nodes.gateway.services.funding.attempts import load_outcomes
-from nodes.gateway.services.funding.preview import read_bank
+from nodes.gateway.services.bulk_funding.attempts import load_outcomes
+from nodes.gateway.services.bulk_funding.preview import read_bank
 from nodes.rpc.errors import FailedPrecondition, NotFound, Unavailable
 from nodes.storage.copy import pages
 

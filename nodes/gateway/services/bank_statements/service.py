@@ -41,7 +41,7 @@ from nodes.gateway.services.bank_statements.outcomes import (
     read_items,
     read_outcomes,
 )
-from nodes.gateway.services.funding.funder import Funder
+from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payments.submitter import actor_of
 from nodes.gateway.services.proposals.action import runs
 from nodes.rpc.context import Context, current_caller

@@ -6,7 +6,7 @@
 
 Each state is durable before anything depends on it (`nodes.gateway.services.proposals.store`). A request runs
 again only if it is idempotent, so it never has an effect twice. Nor does it repeat a decline
-(`nodes.gateway.services.funding.funder`).
+(`nodes.gateway.services.bulk_funding.funder`).
 
 A proposal is cancelled when its subject changes. Freezing a frozen account or disabling a disabled user counts as
 a change, because the operator who does so has a new reason that the proposer did not know.

@@ -33,8 +33,8 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import parse_name
 from nodes.gateway.registry.idempotency import KeyUse
+from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.credentials.activation import invite
-from nodes.gateway.services.funding.funder import Funder
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.users import codec
 from nodes.gateway.services.users import task_progress as tasks

@@ -1,8 +1,8 @@
 """The page on which an operator pays out the stalls for a closed window, and the spreadsheet of those payouts.
 
 A payout is a withdrawal whose row ID names the window and the account, so it commits at most once, and the page
-keeps no state. The gateway refuses more than a stall is owed (`nodes.gateway.services.funding.payouts`), and the
-page offers no more than is available. Whatever remains is in the next closing balance.
+keeps no state. The gateway refuses more than a stall is owed (`nodes.gateway.services.bulk_funding.payouts`), and
+the page offers no more than is available. Whatever remains is in the next closing balance.
 """
 
 import re

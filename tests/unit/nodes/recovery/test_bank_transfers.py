@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from interbank.blocking import run_without_loop
 from nodes.core.closed_loop.bank_transfers import State, Statement, StatementEntry, identify, state_of
 from nodes.core.models import Kind
-from nodes.gateway.services.funding.attempts import Series, load_outcomes
+from nodes.gateway.services.bulk_funding.attempts import Series, load_outcomes
 from nodes.storage.gateway_tables import save_bank_transfers
 from orchestrator.backup.report import describe_plan
 from tests.support.every_kind import order

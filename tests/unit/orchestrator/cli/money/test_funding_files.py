@@ -19,7 +19,7 @@ from nodes.core.coordinator import BankUnavailable
 from nodes.core.models import Kind
 from nodes.gateway.rejections import rejection_error
 from nodes.gateway.services.accounts.service import AccountService
-from nodes.gateway.services.funding.service import FundingService
+from nodes.gateway.services.bulk_funding.service import FundingService
 from nodes.gateway.services.payments.codec import error_to_proto
 from nodes.rpc import errors
 from nodes.rpc.context import set_caller

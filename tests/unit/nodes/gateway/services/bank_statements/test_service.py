@@ -19,8 +19,8 @@ from nodes.core.validation import format_payment_id
 from nodes.gateway.services.accounts.service import AccountService
 from nodes.gateway.services.bank_statements.actions import IMPORT_STATEMENT, RESOLVE_TRANSFER
 from nodes.gateway.services.bank_statements.service import BankStatementService
-from nodes.gateway.services.funding.attempts import Series
-from nodes.gateway.services.funding.funder import Funder
+from nodes.gateway.services.bulk_funding.attempts import Series
+from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.proposals.action import Scope
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import Unavailable

@@ -16,7 +16,7 @@ from nodes.core.closed_loop.batches import payout_key, payout_row
 from nodes.core.models import Kind, Reason, VoteKind
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.bank_statements.service import BankStatementService
-from nodes.gateway.services.funding.attempts import Series
+from nodes.gateway.services.bulk_funding.attempts import Series
 from nodes.gateway.services.proposals import store as proposal_store
 from nodes.presentation import cautions
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable

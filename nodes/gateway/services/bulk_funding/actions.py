@@ -17,9 +17,9 @@ from nodes.core.closed_loop.batches import (
 from nodes.core.models import Kind, Reason
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.people import read_owner_names
-from nodes.gateway.services.funding.codec import parse_batch, parse_run, parse_whole_balances
-from nodes.gateway.services.funding.payouts import check_payout
-from nodes.gateway.services.funding.preview import match_batch, preview_batch, refuse_contradictions
+from nodes.gateway.services.bulk_funding.codec import parse_batch, parse_run, parse_whole_balances
+from nodes.gateway.services.bulk_funding.payouts import check_payout
+from nodes.gateway.services.bulk_funding.preview import match_batch, preview_batch, refuse_contradictions
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
 from nodes.presentation.declines import explain_decline
 

@@ -1,7 +1,7 @@
 """Orders many deposits or withdrawals, so that a repeat moves only the money that has not moved yet.
 
-The decisions under the rows' payment IDs (`nodes.gateway.services.funding.attempts`) are the only record of a run.
-A run may therefore be interrupted at any point, and several runs may order the same rows at once.
+The decisions under the rows' payment IDs (`nodes.gateway.services.bulk_funding.attempts`) are the only record of a
+run. A run may therefore be interrupted at any point, and several runs may order the same rows at once.
 
 A run for a proposal does only what its approver has accepted, because one operator can finish it alone. It does
 not repeat a decline, and when it is finished, it leaves out the rows that have since been made up by hand.
@@ -21,9 +21,15 @@ from nodes.core.models import BY_OPERATOR, Decision, Kind, Transaction
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.rejections import rejection_error
-from nodes.gateway.services.funding.attempts import Series, load_series, prefix_of, read_series, scan_committed
-from nodes.gateway.services.funding.codec import parse_row
-from nodes.gateway.services.funding.preview import match_batch, refuse_contradictions
+from nodes.gateway.services.bulk_funding.attempts import (
+    Series,
+    load_series,
+    prefix_of,
+    read_series,
+    scan_committed,
+)
+from nodes.gateway.services.bulk_funding.codec import parse_row
+from nodes.gateway.services.bulk_funding.preview import match_batch, refuse_contradictions
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.proposals.action import current_approval
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, RpcError, Unavailable

@@ -7,7 +7,7 @@ import pytest
 from interbank.v1 import funding_pb2 as pb
 from interbank.v1 import proposal_pb2
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, TRANSACTION_KIND_DEPOSIT, TRANSACTION_KIND_FREEZE
-from nodes.gateway.services.funding.actions import RUN_BATCH
+from nodes.gateway.services.bulk_funding.actions import RUN_BATCH
 from nodes.rpc.errors import InvalidArgument
 from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.engine import OPERATOR, settle

@@ -8,7 +8,7 @@ from interbank.v1.settlement_pb2 import ListWindowAccountsRequest
 from nodes.core.closed_loop.batches import Batch, account_of, is_final_decline
 from nodes.core.models import Kind
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.funding.attempts import scan_committed
+from nodes.gateway.services.bulk_funding.attempts import scan_committed
 from nodes.gateway.services.payments.lookup import find_window
 from nodes.gateway.services.settlement.accounts import list_window_accounts
 from nodes.rpc.errors import FailedPrecondition

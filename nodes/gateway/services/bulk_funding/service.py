@@ -8,11 +8,11 @@ from interbank.v1 import funding_pb2_grpc
 from nodes.core.closed_loop.batches import Progress
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.people import read_owner_names
-from nodes.gateway.services.funding import actions
-from nodes.gateway.services.funding.codec import add_rows, parse_batch, parse_run, results_to_proto
-from nodes.gateway.services.funding.funder import Funder
-from nodes.gateway.services.funding.payouts import check_payout
-from nodes.gateway.services.funding.preview import match_batch, preview_batch
+from nodes.gateway.services.bulk_funding import actions
+from nodes.gateway.services.bulk_funding.codec import add_rows, parse_batch, parse_run, results_to_proto
+from nodes.gateway.services.bulk_funding.funder import Funder
+from nodes.gateway.services.bulk_funding.payouts import check_payout
+from nodes.gateway.services.bulk_funding.preview import match_batch, preview_batch
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
 from nodes.gateway.services.proposals.action import current_approval, runs
 from nodes.rpc.context import Context, current_caller
