@@ -1,5 +1,6 @@
 """The errors with which the gateway answers a transaction that the coordinator did not start."""
 
+from interbank.errors import RETRY_ADVICE
 from interbank.v1 import payment_pb2
 from nodes.core.coordinator import (
     Answer,
@@ -53,7 +54,6 @@ def rejection_error(answer: Answer) -> RpcError:  # noqa: PLR0911 - one for each
 
 
 def _not_started(cause: str) -> Unavailable:
-    # Clients up to release 3.1 recognize this advice by its words.
-    error = Unavailable(cause, (), RETRY_AFTER_S, advice="the payment was not started, retry with the same id")
+    error = Unavailable(cause, (), RETRY_AFTER_S, advice=RETRY_ADVICE.removeprefix("; "))
     error.details = [payment_pb2.PayError(brief_message=cause)]
     return error
