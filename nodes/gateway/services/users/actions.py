@@ -418,7 +418,9 @@ CHANGE_USER = Action(
     pb.ChangeUserRequest,
     subject=_name_user,
     describe=_describe_user_change,
-    effect=lambda request: {field.name for field, _ in request.ListFields()} - {"idempotency_key"},
+    effect=lambda request: (
+        {field.name for field, _ in (*request.ListFields(), *request.limits.ListFields())} - {"idempotency_key"}
+    ),
     is_protective=lambda request: not _unprotective_fields(request),
     is_repeat=_is_repeat,
     asks_for_passkey=lambda request: bool(_unprotective_fields(request)),

@@ -19,6 +19,12 @@ def form(kind=Kind.DEPOSIT, **fields):
     return DEPOSIT | {"payment_id": str(uuid4()), "kind": kind, "amount_minor": amount_minor} | fields
 
 
+async def test_a_change_of_another_limit_is_no_duplicate(desk):
+    await desk.propose("ChangeUser", name="bob", limits={"per_day_minor": 500}, **AS_DAVE)
+    other = await desk.propose("ChangeUser", name="bob", limits={"per_payment_minor": 100}, **AS_DAVE)
+    assert not other.duplicate_proposal_ids
+
+
 async def run(desk, fields, *vote):
     task = await desk.begin(desk.call(OPERATOR, "ChangeAccount", **fields, actor="root"))
     return (await desk.finish(task, *vote)).payment
