@@ -11,7 +11,7 @@ from orchestrator.cli.options import folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 
-_PROGRAM = Path(__file__).parents[1] / "lab" / "examples" / "shop.py"
+_PROGRAM = Path(__file__).parents[2] / "lab" / "examples" / "shop.py"
 _NO_WEBHOOKS = (
     "note: webhooks to this machine are not allowed, so the shop learns of a payment only when someone opens the"
     " order's page. To allow them, add `webhooks: {allow: [127.0.0.1/32]}` under `api` in cluster.yaml, then run"
