@@ -215,6 +215,11 @@ class Transaction(Record, frozen=True):
 
     An approval inherits the till of its request. Banks do not store it, so a recovery from their ledgers loses it.
     """
+    is_cash: bool = False
+    """Whether staff have said that a deposit or a withdrawal was paid in cash. Only staff may see it.
+
+    Banks do not store it, so a recovery from their ledgers loses it.
+    """
 
     @property
     def initiator(self) -> str:

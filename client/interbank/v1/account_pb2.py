@@ -26,7 +26,7 @@ from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 from interbank.v1 import payment_pb2 as interbank_dot_v1_dot_payment__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ainterbank/v1/account.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\x1a\x1ainterbank/v1/payment.proto\"\xb3\x01\n\x14\x43hangeAccountRequest\x12\x12\n\npayment_id\x18\x01 \x01(\t\x12+\n\x04kind\x18\x02 \x01(\x0e\x32\x1d.interbank.v1.TransactionKind\x12\x0f\n\x07\x61\x63\x63ount\x18\x03 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x04 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x05 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x06 \x01(\t\x12\x12\n\x04memo\x18\x07 \x01(\tB\x04\xb0\xbb\x18\x01\"Q\n\x15\x43hangeAccountResponse\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\x12\x10\n\x08replayed\x18\x02 \x01(\x08\"~\n\x18VoidAuthorizationRequest\x12\x12\n\npayment_id\x18\x01 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\x12\x12\n\x04memo\x18\x03 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x13\n\x0boriginal_id\x18\x04 \x01(\t\x12\x16\n\x0eoriginal_payer\x18\x05 \x01(\t\"U\n\x19VoidAuthorizationResponse\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\x12\x10\n\x08replayed\x18\x02 \x01(\x08\"\x8f\x01\n\x15ReversePaymentRequest\x12\x12\n\npayment_id\x18\x01 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\x12\x12\n\x04memo\x18\x03 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x13\n\x0boriginal_id\x18\x04 \x01(\t\x12\x19\n\x0c\x61mount_minor\x18\x05 \x01(\x03H\x00\x88\x01\x01\x42\x0f\n\r_amount_minor\"g\n\x16ReversePaymentResponse\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\x12\x10\n\x08replayed\x18\x02 \x01(\x08\x12\x13\n\x0b\x65xplanation\x18\x03 \x01(\t\"\x85\x01\n\x13ListAccountsRequest\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12+\n\x06status\x18\x03 \x01(\x0e\x32\x1b.interbank.v1.AccountStatus\x12\x11\n\tpage_size\x18\x04 \x01(\r\x12\x12\n\npage_token\x18\x05 \x01(\t\"s\n\x14ListAccountsResponse\x12\'\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x15.interbank.v1.Balance\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x19\n\x11unavailable_banks\x18\x03 \x03(\t2\xc4\x03\n\x0e\x41\x63\x63ountService\x12i\n\rChangeAccount\x12\".interbank.v1.ChangeAccountRequest\x1a#.interbank.v1.ChangeAccountResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x12p\n\x11VoidAuthorization\x12&.interbank.v1.VoidAuthorizationRequest\x1a\'.interbank.v1.VoidAuthorizationResponse\"\n\x90\x02\x02\xaa\xbb\x18\x03\n\x01\x02\x12l\n\x0eReversePayment\x12#.interbank.v1.ReversePaymentRequest\x1a$.interbank.v1.ReversePaymentResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x12g\n\x0cListAccounts\x12!.interbank.v1.ListAccountsRequest\x1a\".interbank.v1.ListAccountsResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ainterbank/v1/account.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\x1a\x1ainterbank/v1/payment.proto\"\xc4\x01\n\x14\x43hangeAccountRequest\x12\x12\n\npayment_id\x18\x01 \x01(\t\x12+\n\x04kind\x18\x02 \x01(\x0e\x32\x1d.interbank.v1.TransactionKind\x12\x0f\n\x07\x61\x63\x63ount\x18\x03 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x04 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x05 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x06 \x01(\t\x12\x12\n\x04memo\x18\x07 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x0f\n\x07is_cash\x18\x08 \x01(\x08\"Q\n\x15\x43hangeAccountResponse\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\x12\x10\n\x08replayed\x18\x02 \x01(\x08\"~\n\x18VoidAuthorizationRequest\x12\x12\n\npayment_id\x18\x01 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\x12\x12\n\x04memo\x18\x03 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x13\n\x0boriginal_id\x18\x04 \x01(\t\x12\x16\n\x0eoriginal_payer\x18\x05 \x01(\t\"U\n\x19VoidAuthorizationResponse\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\x12\x10\n\x08replayed\x18\x02 \x01(\x08\"\x8f\x01\n\x15ReversePaymentRequest\x12\x12\n\npayment_id\x18\x01 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\x12\x12\n\x04memo\x18\x03 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x13\n\x0boriginal_id\x18\x04 \x01(\t\x12\x19\n\x0c\x61mount_minor\x18\x05 \x01(\x03H\x00\x88\x01\x01\x42\x0f\n\r_amount_minor\"g\n\x16ReversePaymentResponse\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\x12\x10\n\x08replayed\x18\x02 \x01(\x08\x12\x13\n\x0b\x65xplanation\x18\x03 \x01(\t\"\x85\x01\n\x13ListAccountsRequest\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12+\n\x06status\x18\x03 \x01(\x0e\x32\x1b.interbank.v1.AccountStatus\x12\x11\n\tpage_size\x18\x04 \x01(\r\x12\x12\n\npage_token\x18\x05 \x01(\t\"s\n\x14ListAccountsResponse\x12\'\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x15.interbank.v1.Balance\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x19\n\x11unavailable_banks\x18\x03 \x03(\t2\xc4\x03\n\x0e\x41\x63\x63ountService\x12i\n\rChangeAccount\x12\".interbank.v1.ChangeAccountRequest\x1a#.interbank.v1.ChangeAccountResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x12p\n\x11VoidAuthorization\x12&.interbank.v1.VoidAuthorizationRequest\x1a\'.interbank.v1.VoidAuthorizationResponse\"\n\x90\x02\x02\xaa\xbb\x18\x03\n\x01\x02\x12l\n\x0eReversePayment\x12#.interbank.v1.ReversePaymentRequest\x1a$.interbank.v1.ReversePaymentResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x12g\n\x0cListAccounts\x12!.interbank.v1.ListAccountsRequest\x1a\".interbank.v1.ListAccountsResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -49,21 +49,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ACCOUNTSERVICE'].methods_by_name['ListAccounts']._loaded_options = None
   _globals['_ACCOUNTSERVICE'].methods_by_name['ListAccounts']._serialized_options = b'\220\002\001\252\273\030\t\n\001\002\032\004\n\002\002\003'
   _globals['_CHANGEACCOUNTREQUEST']._serialized_start=100
-  _globals['_CHANGEACCOUNTREQUEST']._serialized_end=279
-  _globals['_CHANGEACCOUNTRESPONSE']._serialized_start=281
-  _globals['_CHANGEACCOUNTRESPONSE']._serialized_end=362
-  _globals['_VOIDAUTHORIZATIONREQUEST']._serialized_start=364
-  _globals['_VOIDAUTHORIZATIONREQUEST']._serialized_end=490
-  _globals['_VOIDAUTHORIZATIONRESPONSE']._serialized_start=492
-  _globals['_VOIDAUTHORIZATIONRESPONSE']._serialized_end=577
-  _globals['_REVERSEPAYMENTREQUEST']._serialized_start=580
-  _globals['_REVERSEPAYMENTREQUEST']._serialized_end=723
-  _globals['_REVERSEPAYMENTRESPONSE']._serialized_start=725
-  _globals['_REVERSEPAYMENTRESPONSE']._serialized_end=828
-  _globals['_LISTACCOUNTSREQUEST']._serialized_start=831
-  _globals['_LISTACCOUNTSREQUEST']._serialized_end=964
-  _globals['_LISTACCOUNTSRESPONSE']._serialized_start=966
-  _globals['_LISTACCOUNTSRESPONSE']._serialized_end=1081
-  _globals['_ACCOUNTSERVICE']._serialized_start=1084
-  _globals['_ACCOUNTSERVICE']._serialized_end=1536
+  _globals['_CHANGEACCOUNTREQUEST']._serialized_end=296
+  _globals['_CHANGEACCOUNTRESPONSE']._serialized_start=298
+  _globals['_CHANGEACCOUNTRESPONSE']._serialized_end=379
+  _globals['_VOIDAUTHORIZATIONREQUEST']._serialized_start=381
+  _globals['_VOIDAUTHORIZATIONREQUEST']._serialized_end=507
+  _globals['_VOIDAUTHORIZATIONRESPONSE']._serialized_start=509
+  _globals['_VOIDAUTHORIZATIONRESPONSE']._serialized_end=594
+  _globals['_REVERSEPAYMENTREQUEST']._serialized_start=597
+  _globals['_REVERSEPAYMENTREQUEST']._serialized_end=740
+  _globals['_REVERSEPAYMENTRESPONSE']._serialized_start=742
+  _globals['_REVERSEPAYMENTRESPONSE']._serialized_end=845
+  _globals['_LISTACCOUNTSREQUEST']._serialized_start=848
+  _globals['_LISTACCOUNTSREQUEST']._serialized_end=981
+  _globals['_LISTACCOUNTSRESPONSE']._serialized_start=983
+  _globals['_LISTACCOUNTSRESPONSE']._serialized_end=1098
+  _globals['_ACCOUNTSERVICE']._serialized_start=1101
+  _globals['_ACCOUNTSERVICE']._serialized_end=1553
 # @@protoc_insertion_point(module_scope)

@@ -32,6 +32,7 @@ class ChangeAccountRequest(google.protobuf.message.Message):
     CURRENCY_FIELD_NUMBER: builtins.int
     ACTOR_FIELD_NUMBER: builtins.int
     MEMO_FIELD_NUMBER: builtins.int
+    IS_CASH_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key of the change: a UUID in lower case with hyphens. Required. Generate and store it before
     the first attempt, and send the same value with every retry. A retry must also repeat every other field except
@@ -57,6 +58,10 @@ class ChangeAccountRequest(google.protobuf.message.Message):
     """The reason for the change: up to 140 characters on one line. Required. The account's owner can see the reason
     for a deposit or a withdrawal, but not for a change of status.
     """
+    is_cash: builtins.bool
+    """True if a deposit or a withdrawal is paid in cash, so that the reconciliation expects that cash in the office.
+    A retry that adds this mark returns the first outcome, and does not add the mark.
+    """
     def __init__(
         self,
         *,
@@ -67,8 +72,9 @@ class ChangeAccountRequest(google.protobuf.message.Message):
         currency: builtins.str = ...,
         actor: builtins.str = ...,
         memo: builtins.str = ...,
+        is_cash: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "actor", b"actor", "amount_minor", b"amount_minor", "currency", b"currency", "kind", b"kind", "memo", b"memo", "payment_id", b"payment_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "actor", b"actor", "amount_minor", b"amount_minor", "currency", b"currency", "is_cash", b"is_cash", "kind", b"kind", "memo", b"memo", "payment_id", b"payment_id"]) -> None: ...
 
 Global___ChangeAccountRequest: typing_extensions.TypeAlias = ChangeAccountRequest
 

@@ -122,12 +122,18 @@ class Merchant(google.protobuf.message.Message):
     NAME_FIELD_NUMBER: builtins.int
     ORIGINS_FIELD_NUMBER: builtins.int
     IS_CASHIER_FIELD_NUMBER: builtins.int
+    FLOAT_MINOR_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The merchant's display name, which payers see: one line of up to 64 visible characters. A name that looks like
     the name of another merchant is refused with `FAILED_PRECONDITION`.
     """
     is_cashier: builtins.bool
     """True for a cashier, whose balance is a float for top-ups and is not paid out with the stalls' takings."""
+    float_minor: builtins.int
+    """The size of a cashier's float, in minor units. The cash in her drawer is this size minus her balance. Setting
+    it moves no money. In a request, 0 keeps the stored size. If none is stored, the size is the initial balance
+    of her account, or else its first deposit.
+    """
     @property
     def origins(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """Up to 16 web origins to which payers may be sent back after a checkout. Write each origin as a browser does,
@@ -140,8 +146,9 @@ class Merchant(google.protobuf.message.Message):
         name: builtins.str = ...,
         origins: collections.abc.Iterable[builtins.str] | None = ...,
         is_cashier: builtins.bool = ...,
+        float_minor: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["is_cashier", b"is_cashier", "name", b"name", "origins", b"origins"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["float_minor", b"float_minor", "is_cashier", b"is_cashier", "name", b"name", "origins", b"origins"]) -> None: ...
 
 Global___Merchant: typing_extensions.TypeAlias = Merchant
 

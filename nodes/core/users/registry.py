@@ -76,6 +76,8 @@ class Merchant(Record, frozen=True):
     origins: tuple[str, ...] = ()
     is_cashier: bool = False
     """Whether the merchant's balance is a float for top-ups, which is not paid out with the stalls' takings."""
+    float_minor: int = 0
+    """The size of a cashier's float, or 0 if none is stored. Read it with `nodes.gateway.services.cash.floats`."""
 
 
 class ProviderIdentity(Record, frozen=True):

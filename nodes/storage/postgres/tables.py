@@ -62,10 +62,10 @@ class Table(Columns[Stored]):
         self._select = f"SELECT {_quote(self._columns)} FROM {name}"
         self._inserts = {each: self._insert_statement(each) for each in (self._columns, self._common_columns)}
 
-    def without_text_column(self, column: str) -> Self:
-        """Return a reader of this table in an older schema that lacks ``column``, which it reads as empty."""
+    def without_column(self, column: str, default: str) -> Self:
+        """Return a reader of this table in an older schema that lacks ``column``. ``default`` is SQL."""
         older = copy(self)
-        older._select = self._select.replace(_quote([column]), "''")
+        older._select = self._select.replace(_quote([column]), default)
         return older
 
     def _insert_statement(self, columns: Sequence[str]) -> str:

@@ -66,6 +66,7 @@ async def _describe_change(request: pb.ChangeAccountRequest, scope: Scope) -> De
     amount = format_money(change.amount_minor, change.currency)
     title, effect = _ACCOUNT_CHANGES[change.kind]
     details = [("Account", account), *([("Amount", amount)] if change.amount_minor else []), ("Effect", effect)]
+    details += [("Paid", "In cash")] if change.is_cash else []
     fields = proposal_pb2.Proposal(transaction_id=format_transaction_id(*change.key))
     details += [("Transaction", fields.transaction_id), ("Reason", change.memo)]
     # Whether it is safe to unfreeze an account depends on who can log in as its owner.

@@ -25,14 +25,15 @@ def parse_change(request: account_pb2.ChangeAccountRequest) -> Transaction:
         raise invalid_fields(("account", "must be an account in the form user@BANK, such as bob@HDFC"))
     if kind in STATUS_CHANGES and request.amount_minor:
         raise invalid_fields(("amount_minor", "must be 0 when freezing, unfreezing or closing an account"))
+    if kind in STATUS_CHANGES and request.is_cash:
+        raise invalid_fields(("is_cash", "must be false when freezing, unfreezing or closing an account"))
     if (currency := fold_currency(request.currency)) not in EXPONENTS:
         raise invalid_fields(("currency", "must be a current ISO 4217 code, such as INR"))
     bank = THE_BANK, account[1]
     accounts = (*bank, *account) if kind in FROM_BANK else (*account, *bank)
     amount = request.amount_minor, currency
-    return Transaction(
-        payment_id, *accounts, *amount, request.memo, kind, other_initiator=BY_OPERATOR, actor=request.actor
-    )
+    terms = payment_id, *accounts, *amount, request.memo, kind
+    return Transaction(*terms, other_initiator=BY_OPERATOR, actor=request.actor, is_cash=request.is_cash)
 
 
 def parse_order(

@@ -1,0 +1,1 @@
+"""The cashiers' floats and drawers."""
