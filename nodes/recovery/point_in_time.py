@@ -57,7 +57,9 @@ from nodes.storage.copy import current_totals
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.gateway_tables import (
     BANK_TRANSFER,
+    CORRECTION,
     PROPOSAL,
+    REAL_ACCOUNT,
     RECENT_COMMIT,
     TRUNCATION,
     WEBHOOK_ENDPOINT,
@@ -423,10 +425,13 @@ async def _take_endpoints_back(back: _Histories, table: str) -> None:
     )
 
 
-async def _take_transfers_back(back: _Histories, table: str) -> None:
-    is_saved_in_time = back.saved_at_us <= back.at_us
-    if not is_saved_in_time:
+async def _keep_if_saved_in_time(back: _Histories, table: str) -> None:
+    if back.saved_at_us > back.at_us:
         await _empty(back, table)
+
+
+async def _take_transfers_back(back: _Histories, table: str) -> None:
+    await _keep_if_saved_in_time(back, table)
     undismissed, back.result.first_forgotten_date = await take_bank_transfers_back(back.store, back.latest)
     back.result.undismissed = [
         f"{format_money(transfer.amount_minor, transfer.currency)} of {transfer.booking_date}"
@@ -434,7 +439,7 @@ async def _take_transfers_back(back: _Histories, table: str) -> None:
         if not transfer.is_foreign  # It can never be credited, and its currency may be a thief's invention.
     ]
     if await back.latest.tables.bank_transfers.read_rows(0, 1):
-        back.result.transfers_known_until_us = back.saved_at_us if is_saved_in_time else 0
+        back.result.transfers_known_until_us = back.saved_at_us if back.saved_at_us <= back.at_us else 0
 
 
 async def _add_truncation(back: _Histories, _: str) -> None:
@@ -467,6 +472,7 @@ TABLE_RULES: Mapping[str, Source | Callable[[_Histories, str], Awaitable[None]]]
     "registered_file": _take_files_back,
     DISPLAY_NAME: _take_names_back,
     WEBHOOK_ENDPOINT: _take_endpoints_back,
+    **dict.fromkeys((REAL_ACCOUNT, CORRECTION), _keep_if_saved_in_time),
     BANK_TRANSFER: _take_transfers_back,
     TRUNCATION: _add_truncation,  # Only a recovery writes this table, so all of its rows are kept.
 }

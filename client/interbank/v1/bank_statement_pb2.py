@@ -26,7 +26,7 @@ from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 from interbank.v1 import payment_pb2 as interbank_dot_v1_dot_payment__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!interbank/v1/bank_statement.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\x1a\x1ainterbank/v1/payment.proto\"\xbe\x01\n\rBankStatement\x12\x0c\n\x04iban\x18\x01 \x01(\t\x12\x31\n\x07\x65ntries\x18\x02 \x03(\x0b\x32 .interbank.v1.BankStatementEntry\x12\"\n\x15\x63losing_balance_minor\x18\x03 \x01(\x03H\x00\x88\x01\x01\x12\x18\n\x10\x63losing_currency\x18\x04 \x01(\t\x12\x14\n\x0c\x63losing_date\x18\x05 \x01(\tB\x18\n\x16_closing_balance_minor\"\xf9\x01\n\x12\x42\x61nkStatementEntry\x12\x14\n\x0c\x62ooking_date\x18\x01 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x02 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x03 \x01(\t\x12\x11\n\tis_credit\x18\x04 \x01(\x08\x12\x11\n\tis_booked\x18\x05 \x01(\x08\x12\x13\n\x0bis_reversal\x18\x06 \x01(\x08\x12\x16\n\x0e\x62\x61nk_reference\x18\x07 \x01(\t\x12\x12\n\x04text\x18\x08 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x1a\n\x0c\x63ounterparty\x18\t \x01(\tB\x04\xb0\xbb\x18\x01\x12\x0f\n\x07\x61\x63\x63ount\x18\n \x01(\t\x12\x11\n\tis_return\x18\x0b \x01(\x08\"\x89\x02\n\x0c\x42\x61nkTransfer\x12\n\n\x02id\x18\x01 \x01(\t\x12/\n\x05\x65ntry\x18\x02 \x01(\x0b\x32 .interbank.v1.BankStatementEntry\x12.\n\x05state\x18\x03 \x01(\x0e\x32\x1f.interbank.v1.BankTransferState\x12\x12\n\x04name\x18\x04 \x01(\tB\x04\xb0\xbb\x18\x01\x12+\n\x06reason\x18\x05 \x01(\x0e\x32\x1b.interbank.v1.DeclineReason\x12\x16\n\x0etransaction_id\x18\x06 \x01(\t\x12\x0c\n\x04\x62\x61nk\x18\x07 \x01(\t\x12\x13\n\x0bis_recorded\x18\x08 \x01(\x08\x12\x10\n\x08is_retry\x18\t \x01(\x08\"I\n\x17PreviewStatementRequest\x12.\n\tstatement\x18\x01 \x01(\x0b\x32\x1b.interbank.v1.BankStatement\"v\n\x18PreviewStatementResponse\x12-\n\ttransfers\x18\x01 \x03(\x0b\x32\x1a.interbank.v1.BankTransfer\x12+\n\x07missing\x18\x02 \x03(\x0b\x32\x1a.interbank.v1.BankTransfer\"W\n\x16ImportStatementRequest\x12.\n\tstatement\x18\x01 \x01(\x0b\x32\x1b.interbank.v1.BankStatement\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\"H\n\x17ImportStatementResponse\x12-\n\ttransfers\x18\x01 \x03(\x0b\x32\x1a.interbank.v1.BankTransfer\"R\n\x1dListUnmatchedTransfersRequest\x12\x11\n\tpage_size\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\"h\n\x1eListUnmatchedTransfersResponse\x12-\n\ttransfers\x18\x01 \x03(\x0b\x32\x1a.interbank.v1.BankTransfer\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"t\n\x16ResolveTransferRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x63\x63ount\x18\x02 \x01(\t\x12\x14\n\x06reason\x18\x03 \x01(\tB\x04\xb0\xbb\x18\x01\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x18\n\x10\x64\x65spite_reversal\x18\x05 \x01(\x08\"G\n\x17ResolveTransferResponse\x12,\n\x08transfer\x18\x01 \x01(\x0b\x32\x1a.interbank.v1.BankTransfer*\xbd\x03\n\x11\x42\x61nkTransferState\x12#\n\x1f\x42\x41NK_TRANSFER_STATE_UNSPECIFIED\x10\x00\x12\x1f\n\x1b\x42\x41NK_TRANSFER_STATE_MATCHED\x10\x01\x12 \n\x1c\x42\x41NK_TRANSFER_STATE_CREDITED\x10\x02\x12!\n\x1d\x42\x41NK_TRANSFER_STATE_UNMATCHED\x10\x03\x12 \n\x1c\x42\x41NK_TRANSFER_STATE_DECLINED\x10\x04\x12*\n&BANK_TRANSFER_STATE_POSSIBLE_DUPLICATE\x10\x05\x12!\n\x1d\x42\x41NK_TRANSFER_STATE_DISMISSED\x10\x06\x12\x1d\n\x19\x42\x41NK_TRANSFER_STATE_DEBIT\x10\x07\x12 \n\x1c\x42\x41NK_TRANSFER_STATE_REVERSAL\x10\x08\x12\x1f\n\x1b\x42\x41NK_TRANSFER_STATE_PENDING\x10\t\x12(\n$BANK_TRANSFER_STATE_FOREIGN_CURRENCY\x10\n\x12 \n\x1c\x42\x41NK_TRANSFER_STATE_REVERSED\x10\x0b\x32\xf5\x03\n\x14\x42\x61nkStatementService\x12s\n\x10PreviewStatement\x12%.interbank.v1.PreviewStatementRequest\x1a&.interbank.v1.PreviewStatementResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12o\n\x0fImportStatement\x12$.interbank.v1.ImportStatementRequest\x1a%.interbank.v1.ImportStatementResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x12\x85\x01\n\x16ListUnmatchedTransfers\x12+.interbank.v1.ListUnmatchedTransfersRequest\x1a,.interbank.v1.ListUnmatchedTransfersResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12o\n\x0fResolveTransfer\x12$.interbank.v1.ResolveTransferRequest\x1a%.interbank.v1.ResolveTransferResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!interbank/v1/bank_statement.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\x1a\x1ainterbank/v1/payment.proto\"\xea\x01\n\rBankStatement\x12\x0c\n\x04iban\x18\x01 \x01(\t\x12\x31\n\x07\x65ntries\x18\x02 \x03(\x0b\x32 .interbank.v1.BankStatementEntry\x12\"\n\x15\x63losing_balance_minor\x18\x03 \x01(\x03H\x00\x88\x01\x01\x12\x18\n\x10\x63losing_currency\x18\x04 \x01(\t\x12\x14\n\x0c\x63losing_date\x18\x05 \x01(\t\x12*\n\x05parts\x18\x06 \x03(\x0b\x32\x1b.interbank.v1.StatementPartB\x18\n\x16_closing_balance_minor\"\xec\x01\n\rStatementPart\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0b\x65ntry_count\x18\x02 \x01(\r\x12\"\n\x15opening_balance_minor\x18\x03 \x01(\x03H\x00\x88\x01\x01\x12\"\n\x15\x63losing_balance_minor\x18\x04 \x01(\x03H\x01\x88\x01\x01\x12\x14\n\x0copening_date\x18\x05 \x01(\t\x12\x14\n\x0c\x63losing_date\x18\x06 \x01(\t\x12\x10\n\x08\x63urrency\x18\x07 \x01(\tB\x18\n\x16_opening_balance_minorB\x18\n\x16_closing_balance_minor\"E\n\x13StatementCorrection\x12\x18\n\x10\x64ifference_minor\x18\x01 \x01(\x03\x12\x14\n\x06reason\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\"\x87\x01\n\x10StatementRefusal\x12\x30\n\x04\x63ode\x18\x01 \x01(\x0e\x32\".interbank.v1.StatementRefusalCode\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x18\n\x10\x64ifference_minor\x18\x03 \x01(\x03\x12\x16\n\x0eis_correctable\x18\x04 \x01(\x08\"\x80\x01\n\x0bRealAccount\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x0c\n\x04iban\x18\x02 \x01(\t\x12\x12\n\nfirst_date\x18\x03 \x01(\t\x12\x18\n\x10imported_through\x18\x04 \x01(\t\x12\x15\n\rbalance_minor\x18\x05 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x06 \x01(\t\"\xf9\x01\n\x12\x42\x61nkStatementEntry\x12\x14\n\x0c\x62ooking_date\x18\x01 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x02 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x03 \x01(\t\x12\x11\n\tis_credit\x18\x04 \x01(\x08\x12\x11\n\tis_booked\x18\x05 \x01(\x08\x12\x13\n\x0bis_reversal\x18\x06 \x01(\x08\x12\x16\n\x0e\x62\x61nk_reference\x18\x07 \x01(\t\x12\x12\n\x04text\x18\x08 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x1a\n\x0c\x63ounterparty\x18\t \x01(\tB\x04\xb0\xbb\x18\x01\x12\x0f\n\x07\x61\x63\x63ount\x18\n \x01(\t\x12\x11\n\tis_return\x18\x0b \x01(\x08\"\xc1\x02\n\x0c\x42\x61nkTransfer\x12\n\n\x02id\x18\x01 \x01(\t\x12/\n\x05\x65ntry\x18\x02 \x01(\x0b\x32 .interbank.v1.BankStatementEntry\x12.\n\x05state\x18\x03 \x01(\x0e\x32\x1f.interbank.v1.BankTransferState\x12\x12\n\x04name\x18\x04 \x01(\tB\x04\xb0\xbb\x18\x01\x12+\n\x06reason\x18\x05 \x01(\x0e\x32\x1b.interbank.v1.DeclineReason\x12\x16\n\x0etransaction_id\x18\x06 \x01(\t\x12\x0c\n\x04\x62\x61nk\x18\x07 \x01(\t\x12\x13\n\x0bis_recorded\x18\x08 \x01(\x08\x12\x10\n\x08is_retry\x18\t \x01(\x08\x12\x36\n\x0b\x64isposition\x18\n \x01(\x0e\x32!.interbank.v1.TransferDisposition\"\x80\x01\n\x17PreviewStatementRequest\x12.\n\tstatement\x18\x01 \x01(\x0b\x32\x1b.interbank.v1.BankStatement\x12\x35\n\ncorrection\x18\x02 \x01(\x0b\x32!.interbank.v1.StatementCorrection\"\xd1\x01\n\x18PreviewStatementResponse\x12-\n\ttransfers\x18\x01 \x03(\x0b\x32\x1a.interbank.v1.BankTransfer\x12+\n\x07missing\x18\x02 \x03(\x0b\x32\x1a.interbank.v1.BankTransfer\x12/\n\x07refusal\x18\x03 \x01(\x0b\x32\x1e.interbank.v1.StatementRefusal\x12\x10\n\x08has_news\x18\x04 \x01(\x08\x12\x16\n\x0estarts_account\x18\x05 \x01(\x08\"\xc6\x01\n\x16ImportStatementRequest\x12.\n\tstatement\x18\x01 \x01(\x0b\x32\x1b.interbank.v1.BankStatement\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\x12\x35\n\ncorrection\x18\x03 \x01(\x0b\x32!.interbank.v1.StatementCorrection\x12\x1f\n\x12\x65\x61rlier_cash_minor\x18\x04 \x01(\x03H\x00\x88\x01\x01\x42\x15\n\x13_earlier_cash_minor\"H\n\x17ImportStatementResponse\x12-\n\ttransfers\x18\x01 \x03(\x0b\x32\x1a.interbank.v1.BankTransfer\"R\n\x1dListUnmatchedTransfersRequest\x12\x11\n\tpage_size\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\"\x95\x01\n\x1eListUnmatchedTransfersResponse\x12-\n\ttransfers\x18\x01 \x03(\x0b\x32\x1a.interbank.v1.BankTransfer\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12+\n\x08\x61\x63\x63ounts\x18\x03 \x03(\x0b\x32\x19.interbank.v1.RealAccount\"\xac\x01\n\x16ResolveTransferRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x63\x63ount\x18\x02 \x01(\t\x12\x14\n\x06reason\x18\x03 \x01(\tB\x04\xb0\xbb\x18\x01\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x18\n\x10\x64\x65spite_reversal\x18\x05 \x01(\x08\x12\x36\n\x0b\x64isposition\x18\x06 \x01(\x0e\x32!.interbank.v1.TransferDisposition\"G\n\x17ResolveTransferResponse\x12,\n\x08transfer\x18\x01 \x01(\x0b\x32\x1a.interbank.v1.BankTransfer*\xc0\x02\n\x14StatementRefusalCode\x12&\n\"STATEMENT_REFUSAL_CODE_UNSPECIFIED\x10\x00\x12*\n&STATEMENT_REFUSAL_CODE_DOES_NOT_ADD_UP\x10\x01\x12,\n(STATEMENT_REFUSAL_CODE_DOES_NOT_CONTINUE\x10\x02\x12+\n\'STATEMENT_REFUSAL_CODE_MAY_REPEAT_ENTRY\x10\x03\x12%\n!STATEMENT_REFUSAL_CODE_NO_BALANCE\x10\x04\x12%\n!STATEMENT_REFUSAL_CODE_DATE_AHEAD\x10\x05\x12+\n\'STATEMENT_REFUSAL_CODE_WRONG_CORRECTION\x10\x06*\xd6\x01\n\x13TransferDisposition\x12$\n TRANSFER_DISPOSITION_UNSPECIFIED\x10\x00\x12%\n!TRANSFER_DISPOSITION_CASH_PAID_IN\x10\x01\x12\"\n\x1eTRANSFER_DISPOSITION_OWN_MONEY\x10\x02\x12\"\n\x1eTRANSFER_DISPOSITION_SENT_BACK\x10\x03\x12*\n&TRANSFER_DISPOSITION_DEPOSITED_BY_HAND\x10\x04*\x85\x04\n\x11\x42\x61nkTransferState\x12#\n\x1f\x42\x41NK_TRANSFER_STATE_UNSPECIFIED\x10\x00\x12\x1f\n\x1b\x42\x41NK_TRANSFER_STATE_MATCHED\x10\x01\x12 \n\x1c\x42\x41NK_TRANSFER_STATE_CREDITED\x10\x02\x12!\n\x1d\x42\x41NK_TRANSFER_STATE_UNMATCHED\x10\x03\x12 \n\x1c\x42\x41NK_TRANSFER_STATE_DECLINED\x10\x04\x12*\n&BANK_TRANSFER_STATE_POSSIBLE_DUPLICATE\x10\x05\x12!\n\x1d\x42\x41NK_TRANSFER_STATE_DISMISSED\x10\x06\x12\x1d\n\x19\x42\x41NK_TRANSFER_STATE_DEBIT\x10\x07\x12 \n\x1c\x42\x41NK_TRANSFER_STATE_REVERSAL\x10\x08\x12\x1f\n\x1b\x42\x41NK_TRANSFER_STATE_PENDING\x10\t\x12(\n$BANK_TRANSFER_STATE_FOREIGN_CURRENCY\x10\n\x12 \n\x1c\x42\x41NK_TRANSFER_STATE_REVERSED\x10\x0b\x12 \n\x1c\x42\x41NK_TRANSFER_STATE_REPEATED\x10\x0c\x12$\n BANK_TRANSFER_STATE_BEFORE_START\x10\r2\xf5\x03\n\x14\x42\x61nkStatementService\x12s\n\x10PreviewStatement\x12%.interbank.v1.PreviewStatementRequest\x1a&.interbank.v1.PreviewStatementResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12o\n\x0fImportStatement\x12$.interbank.v1.ImportStatementRequest\x1a%.interbank.v1.ImportStatementResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x12\x85\x01\n\x16ListUnmatchedTransfers\x12+.interbank.v1.ListUnmatchedTransfersRequest\x1a,.interbank.v1.ListUnmatchedTransfersResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12o\n\x0fResolveTransfer\x12$.interbank.v1.ResolveTransferRequest\x1a%.interbank.v1.ResolveTransferResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,6 +34,8 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'interbank.v1.bank_statement
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\014interbank.v1Z\030interbank/v1;interbankv1'
+  _globals['_STATEMENTCORRECTION'].fields_by_name['reason']._loaded_options = None
+  _globals['_STATEMENTCORRECTION'].fields_by_name['reason']._serialized_options = b'\260\273\030\001'
   _globals['_BANKSTATEMENTENTRY'].fields_by_name['text']._loaded_options = None
   _globals['_BANKSTATEMENTENTRY'].fields_by_name['text']._serialized_options = b'\260\273\030\001'
   _globals['_BANKSTATEMENTENTRY'].fields_by_name['counterparty']._loaded_options = None
@@ -50,30 +52,42 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_BANKSTATEMENTSERVICE'].methods_by_name['ListUnmatchedTransfers']._serialized_options = b'\220\002\001\252\273\030\t\n\001\002\032\004\n\002\002\003'
   _globals['_BANKSTATEMENTSERVICE'].methods_by_name['ResolveTransfer']._loaded_options = None
   _globals['_BANKSTATEMENTSERVICE'].methods_by_name['ResolveTransfer']._serialized_options = b'\220\002\002\252\273\030\010\n\001\002\032\003\n\001\002'
-  _globals['_BANKTRANSFERSTATE']._serialized_start=1559
-  _globals['_BANKTRANSFERSTATE']._serialized_end=2004
+  _globals['_STATEMENTREFUSALCODE']._serialized_start=2601
+  _globals['_STATEMENTREFUSALCODE']._serialized_end=2921
+  _globals['_TRANSFERDISPOSITION']._serialized_start=2924
+  _globals['_TRANSFERDISPOSITION']._serialized_end=3138
+  _globals['_BANKTRANSFERSTATE']._serialized_start=3141
+  _globals['_BANKTRANSFERSTATE']._serialized_end=3658
   _globals['_BANKSTATEMENT']._serialized_start=107
-  _globals['_BANKSTATEMENT']._serialized_end=297
-  _globals['_BANKSTATEMENTENTRY']._serialized_start=300
-  _globals['_BANKSTATEMENTENTRY']._serialized_end=549
-  _globals['_BANKTRANSFER']._serialized_start=552
-  _globals['_BANKTRANSFER']._serialized_end=817
-  _globals['_PREVIEWSTATEMENTREQUEST']._serialized_start=819
-  _globals['_PREVIEWSTATEMENTREQUEST']._serialized_end=892
-  _globals['_PREVIEWSTATEMENTRESPONSE']._serialized_start=894
-  _globals['_PREVIEWSTATEMENTRESPONSE']._serialized_end=1012
-  _globals['_IMPORTSTATEMENTREQUEST']._serialized_start=1014
-  _globals['_IMPORTSTATEMENTREQUEST']._serialized_end=1101
-  _globals['_IMPORTSTATEMENTRESPONSE']._serialized_start=1103
-  _globals['_IMPORTSTATEMENTRESPONSE']._serialized_end=1175
-  _globals['_LISTUNMATCHEDTRANSFERSREQUEST']._serialized_start=1177
-  _globals['_LISTUNMATCHEDTRANSFERSREQUEST']._serialized_end=1259
-  _globals['_LISTUNMATCHEDTRANSFERSRESPONSE']._serialized_start=1261
-  _globals['_LISTUNMATCHEDTRANSFERSRESPONSE']._serialized_end=1365
-  _globals['_RESOLVETRANSFERREQUEST']._serialized_start=1367
-  _globals['_RESOLVETRANSFERREQUEST']._serialized_end=1483
-  _globals['_RESOLVETRANSFERRESPONSE']._serialized_start=1485
-  _globals['_RESOLVETRANSFERRESPONSE']._serialized_end=1556
-  _globals['_BANKSTATEMENTSERVICE']._serialized_start=2007
-  _globals['_BANKSTATEMENTSERVICE']._serialized_end=2508
+  _globals['_BANKSTATEMENT']._serialized_end=341
+  _globals['_STATEMENTPART']._serialized_start=344
+  _globals['_STATEMENTPART']._serialized_end=580
+  _globals['_STATEMENTCORRECTION']._serialized_start=582
+  _globals['_STATEMENTCORRECTION']._serialized_end=651
+  _globals['_STATEMENTREFUSAL']._serialized_start=654
+  _globals['_STATEMENTREFUSAL']._serialized_end=789
+  _globals['_REALACCOUNT']._serialized_start=792
+  _globals['_REALACCOUNT']._serialized_end=920
+  _globals['_BANKSTATEMENTENTRY']._serialized_start=923
+  _globals['_BANKSTATEMENTENTRY']._serialized_end=1172
+  _globals['_BANKTRANSFER']._serialized_start=1175
+  _globals['_BANKTRANSFER']._serialized_end=1496
+  _globals['_PREVIEWSTATEMENTREQUEST']._serialized_start=1499
+  _globals['_PREVIEWSTATEMENTREQUEST']._serialized_end=1627
+  _globals['_PREVIEWSTATEMENTRESPONSE']._serialized_start=1630
+  _globals['_PREVIEWSTATEMENTRESPONSE']._serialized_end=1839
+  _globals['_IMPORTSTATEMENTREQUEST']._serialized_start=1842
+  _globals['_IMPORTSTATEMENTREQUEST']._serialized_end=2040
+  _globals['_IMPORTSTATEMENTRESPONSE']._serialized_start=2042
+  _globals['_IMPORTSTATEMENTRESPONSE']._serialized_end=2114
+  _globals['_LISTUNMATCHEDTRANSFERSREQUEST']._serialized_start=2116
+  _globals['_LISTUNMATCHEDTRANSFERSREQUEST']._serialized_end=2198
+  _globals['_LISTUNMATCHEDTRANSFERSRESPONSE']._serialized_start=2201
+  _globals['_LISTUNMATCHEDTRANSFERSRESPONSE']._serialized_end=2350
+  _globals['_RESOLVETRANSFERREQUEST']._serialized_start=2353
+  _globals['_RESOLVETRANSFERREQUEST']._serialized_end=2525
+  _globals['_RESOLVETRANSFERRESPONSE']._serialized_start=2527
+  _globals['_RESOLVETRANSFERRESPONSE']._serialized_end=2598
+  _globals['_BANKSTATEMENTSERVICE']._serialized_start=3661
+  _globals['_BANKSTATEMENTSERVICE']._serialized_end=4162
 # @@protoc_insertion_point(module_scope)

@@ -20,6 +20,74 @@ else:
 
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
 
+class _StatementRefusalCode:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _StatementRefusalCodeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_StatementRefusalCode.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    STATEMENT_REFUSAL_CODE_UNSPECIFIED: _StatementRefusalCode.ValueType  # 0
+    STATEMENT_REFUSAL_CODE_DOES_NOT_ADD_UP: _StatementRefusalCode.ValueType  # 1
+    """The entries do not lead from the statement's opening balance to its closing balance."""
+    STATEMENT_REFUSAL_CODE_DOES_NOT_CONTINUE: _StatementRefusalCode.ValueType  # 2
+    """The new entries do not lead from the recorded balance to the statement's closing balance."""
+    STATEMENT_REFUSAL_CODE_MAY_REPEAT_ENTRY: _StatementRefusalCode.ValueType  # 3
+    """The statement may begin in the middle of a day, so an entry that equals a recorded one may be a second one."""
+    STATEMENT_REFUSAL_CODE_NO_BALANCE: _StatementRefusalCode.ValueType  # 4
+    """The statement lacks a balance that is needed to check it."""
+    STATEMENT_REFUSAL_CODE_DATE_AHEAD: _StatementRefusalCode.ValueType  # 5
+    """A booking date or a closing date is more than a few days ahead."""
+    STATEMENT_REFUSAL_CODE_WRONG_CORRECTION: _StatementRefusalCode.ValueType  # 6
+    """The correction states another difference than the statement has, or the statement needs no correction."""
+
+class StatementRefusalCode(_StatementRefusalCode, metaclass=_StatementRefusalCodeEnumTypeWrapper):
+    """Why a statement cannot be imported."""
+
+STATEMENT_REFUSAL_CODE_UNSPECIFIED: StatementRefusalCode.ValueType  # 0
+STATEMENT_REFUSAL_CODE_DOES_NOT_ADD_UP: StatementRefusalCode.ValueType  # 1
+"""The entries do not lead from the statement's opening balance to its closing balance."""
+STATEMENT_REFUSAL_CODE_DOES_NOT_CONTINUE: StatementRefusalCode.ValueType  # 2
+"""The new entries do not lead from the recorded balance to the statement's closing balance."""
+STATEMENT_REFUSAL_CODE_MAY_REPEAT_ENTRY: StatementRefusalCode.ValueType  # 3
+"""The statement may begin in the middle of a day, so an entry that equals a recorded one may be a second one."""
+STATEMENT_REFUSAL_CODE_NO_BALANCE: StatementRefusalCode.ValueType  # 4
+"""The statement lacks a balance that is needed to check it."""
+STATEMENT_REFUSAL_CODE_DATE_AHEAD: StatementRefusalCode.ValueType  # 5
+"""A booking date or a closing date is more than a few days ahead."""
+STATEMENT_REFUSAL_CODE_WRONG_CORRECTION: StatementRefusalCode.ValueType  # 6
+"""The correction states another difference than the statement has, or the statement needs no correction."""
+Global___StatementRefusalCode: typing_extensions.TypeAlias = StatementRefusalCode
+
+class _TransferDisposition:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _TransferDispositionEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_TransferDisposition.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    TRANSFER_DISPOSITION_UNSPECIFIED: _TransferDisposition.ValueType  # 0
+    TRANSFER_DISPOSITION_CASH_PAID_IN: _TransferDisposition.ValueType  # 1
+    """Staff have paid cash from the cash desks into the account."""
+    TRANSFER_DISPOSITION_OWN_MONEY: _TransferDisposition.ValueType  # 2
+    """The money is the operator's own, such as a grant or interest."""
+    TRANSFER_DISPOSITION_SENT_BACK: _TransferDisposition.ValueType  # 3
+    """The money has been sent back to its payer, or will be."""
+    TRANSFER_DISPOSITION_DEPOSITED_BY_HAND: _TransferDisposition.ValueType  # 4
+    """Staff have already credited the money with an ordinary deposit."""
+
+class TransferDisposition(_TransferDisposition, metaclass=_TransferDispositionEnumTypeWrapper):
+    """Why a credit on the real account is not deposited."""
+
+TRANSFER_DISPOSITION_UNSPECIFIED: TransferDisposition.ValueType  # 0
+TRANSFER_DISPOSITION_CASH_PAID_IN: TransferDisposition.ValueType  # 1
+"""Staff have paid cash from the cash desks into the account."""
+TRANSFER_DISPOSITION_OWN_MONEY: TransferDisposition.ValueType  # 2
+"""The money is the operator's own, such as a grant or interest."""
+TRANSFER_DISPOSITION_SENT_BACK: TransferDisposition.ValueType  # 3
+"""The money has been sent back to its payer, or will be."""
+TRANSFER_DISPOSITION_DEPOSITED_BY_HAND: TransferDisposition.ValueType  # 4
+"""Staff have already credited the money with an ordinary deposit."""
+Global___TransferDisposition: typing_extensions.TypeAlias = TransferDisposition
+
 class _BankTransferState:
     ValueType = typing.NewType("ValueType", builtins.int)
     V: typing_extensions.TypeAlias = ValueType
@@ -38,14 +106,14 @@ class _BankTransferStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapp
     BANK_TRANSFER_STATE_DECLINED: _BankTransferState.ValueType  # 4
     """The bank declined the deposit, for example because the account is closed."""
     BANK_TRANSFER_STATE_POSSIBLE_DUPLICATE: _BankTransferState.ValueType  # 5
-    """The transfer resembles one that an earlier statement described differently."""
+    """The balances do not prove that the transfer is new, so only an operator can credit it."""
     BANK_TRANSFER_STATE_DISMISSED: _BankTransferState.ValueType  # 6
     """An operator has decided that the transfer is not to be credited."""
     BANK_TRANSFER_STATE_DEBIT: _BankTransferState.ValueType  # 7
     """The entry is a debit, and is never credited."""
     BANK_TRANSFER_STATE_REVERSAL: _BankTransferState.ValueType  # 8
     """The entry is a reversal or a return, and is never credited. It stays in the unmatched list until it is
-    dismissed.
+    dismissed, unless it takes back a credit that was never deposited.
     """
     BANK_TRANSFER_STATE_PENDING: _BankTransferState.ValueType  # 9
     """The entry is not booked yet. A later statement may contain it again."""
@@ -55,6 +123,10 @@ class _BankTransferStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapp
     """
     BANK_TRANSFER_STATE_REVERSED: _BankTransferState.ValueType  # 11
     """A reversal seems to take the transfer back, so only an operator can credit it."""
+    BANK_TRANSFER_STATE_REPEATED: _BankTransferState.ValueType  # 12
+    """An earlier part of the same upload contains the entry."""
+    BANK_TRANSFER_STATE_BEFORE_START: _BankTransferState.ValueType  # 13
+    """The entry precedes the account's first imported statement, so it is neither recorded nor credited."""
 
 class BankTransferState(_BankTransferState, metaclass=_BankTransferStateEnumTypeWrapper):
     """What has become of an entry of a statement."""
@@ -71,14 +143,14 @@ BANK_TRANSFER_STATE_UNMATCHED: BankTransferState.ValueType  # 3
 BANK_TRANSFER_STATE_DECLINED: BankTransferState.ValueType  # 4
 """The bank declined the deposit, for example because the account is closed."""
 BANK_TRANSFER_STATE_POSSIBLE_DUPLICATE: BankTransferState.ValueType  # 5
-"""The transfer resembles one that an earlier statement described differently."""
+"""The balances do not prove that the transfer is new, so only an operator can credit it."""
 BANK_TRANSFER_STATE_DISMISSED: BankTransferState.ValueType  # 6
 """An operator has decided that the transfer is not to be credited."""
 BANK_TRANSFER_STATE_DEBIT: BankTransferState.ValueType  # 7
 """The entry is a debit, and is never credited."""
 BANK_TRANSFER_STATE_REVERSAL: BankTransferState.ValueType  # 8
 """The entry is a reversal or a return, and is never credited. It stays in the unmatched list until it is
-dismissed.
+dismissed, unless it takes back a credit that was never deposited.
 """
 BANK_TRANSFER_STATE_PENDING: BankTransferState.ValueType  # 9
 """The entry is not booked yet. A later statement may contain it again."""
@@ -88,11 +160,15 @@ dismissed.
 """
 BANK_TRANSFER_STATE_REVERSED: BankTransferState.ValueType  # 11
 """A reversal seems to take the transfer back, so only an operator can credit it."""
+BANK_TRANSFER_STATE_REPEATED: BankTransferState.ValueType  # 12
+"""An earlier part of the same upload contains the entry."""
+BANK_TRANSFER_STATE_BEFORE_START: BankTransferState.ValueType  # 13
+"""The entry precedes the account's first imported statement, so it is neither recorded nor credited."""
 Global___BankTransferState: typing_extensions.TypeAlias = BankTransferState
 
 @typing.final
 class BankStatement(google.protobuf.message.Message):
-    """The content of a camt.053 statement for one real bank account."""
+    """The content of one or more camt.053 or camt.052 files for one real bank account."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -101,11 +177,12 @@ class BankStatement(google.protobuf.message.Message):
     CLOSING_BALANCE_MINOR_FIELD_NUMBER: builtins.int
     CLOSING_CURRENCY_FIELD_NUMBER: builtins.int
     CLOSING_DATE_FIELD_NUMBER: builtins.int
+    PARTS_FIELD_NUMBER: builtins.int
     iban: builtins.str
     """The IBAN of the real account."""
     closing_balance_minor: builtins.int
-    """The last closing booked balance, in minor units of `closing_currency`, if the statement reports one. It is
-    negative if the account is overdrawn.
+    """The last closing booked balance, in minor units of `closing_currency`. The gateway ignores this field and the
+    next two, which `parts` has replaced.
     """
     closing_currency: builtins.str
     """The currency of the closing balance, as an ISO 4217 code."""
@@ -113,7 +190,11 @@ class BankStatement(google.protobuf.message.Message):
     """The date of the closing balance, written `YYYY-MM-DD`."""
     @property
     def entries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankStatementEntry]:
-        """The entries, in the order of the file. An entry that combines several transfers appears once for each."""
+        """The entries, in the order of `parts`. An entry that combines several transfers appears once for each."""
+
+    @property
+    def parts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___StatementPart]:
+        """The statements that the files contain, oldest first. Required. They are imported together or not at all."""
 
     def __init__(
         self,
@@ -123,12 +204,152 @@ class BankStatement(google.protobuf.message.Message):
         closing_balance_minor: builtins.int | None = ...,
         closing_currency: builtins.str = ...,
         closing_date: builtins.str = ...,
+        parts: collections.abc.Iterable[Global___StatementPart] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "closing_balance_minor", b"closing_balance_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "closing_balance_minor", b"closing_balance_minor", "closing_currency", b"closing_currency", "closing_date", b"closing_date", "entries", b"entries", "iban", b"iban"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "closing_balance_minor", b"closing_balance_minor", "closing_currency", b"closing_currency", "closing_date", b"closing_date", "entries", b"entries", "iban", b"iban", "parts", b"parts"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_closing_balance_minor", b"_closing_balance_minor"]) -> typing.Literal["closing_balance_minor"] | None: ...
 
 Global___BankStatement: typing_extensions.TypeAlias = BankStatement
+
+@typing.final
+class StatementPart(google.protobuf.message.Message):
+    """One statement of an upload, with its balances. A balance is negative if the account is overdrawn."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    ENTRY_COUNT_FIELD_NUMBER: builtins.int
+    OPENING_BALANCE_MINOR_FIELD_NUMBER: builtins.int
+    CLOSING_BALANCE_MINOR_FIELD_NUMBER: builtins.int
+    OPENING_DATE_FIELD_NUMBER: builtins.int
+    CLOSING_DATE_FIELD_NUMBER: builtins.int
+    CURRENCY_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """The name of the file, which appears in a refusal."""
+    entry_count: builtins.int
+    """How many of `BankStatement.entries` belong to this part. They follow the entries of the earlier parts."""
+    opening_balance_minor: builtins.int
+    """The booked balance before the first entry, in minor units of `currency`, if the statement reports one."""
+    closing_balance_minor: builtins.int
+    """The booked balance after the last entry, in minor units of `currency`, if the statement reports one."""
+    opening_date: builtins.str
+    """The date of the opening balance, written `YYYY-MM-DD`. It may be empty."""
+    closing_date: builtins.str
+    """The date of the closing balance, written `YYYY-MM-DD`. It may be empty."""
+    currency: builtins.str
+    """The currency of the balances, as an ISO 4217 code. It may be empty if the statement reports no balance."""
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        entry_count: builtins.int = ...,
+        opening_balance_minor: builtins.int | None = ...,
+        closing_balance_minor: builtins.int | None = ...,
+        opening_date: builtins.str = ...,
+        closing_date: builtins.str = ...,
+        currency: builtins.str = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "_opening_balance_minor", b"_opening_balance_minor", "closing_balance_minor", b"closing_balance_minor", "opening_balance_minor", b"opening_balance_minor"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "_opening_balance_minor", b"_opening_balance_minor", "closing_balance_minor", b"closing_balance_minor", "closing_date", b"closing_date", "currency", b"currency", "entry_count", b"entry_count", "name", b"name", "opening_balance_minor", b"opening_balance_minor", "opening_date", b"opening_date"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_closing_balance_minor", b"_closing_balance_minor"]) -> typing.Literal["closing_balance_minor"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_opening_balance_minor", b"_opening_balance_minor"]) -> typing.Literal["opening_balance_minor"] | None: ...
+
+Global___StatementPart: typing_extensions.TypeAlias = StatementPart
+
+@typing.final
+class StatementCorrection(google.protobuf.message.Message):
+    """An operator's decision to import a statement that was refused. It is a line of the reconciliation until a later
+    statement supplies the missing entries.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    DIFFERENCE_MINOR_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    difference_minor: builtins.int
+    """The amount to add to the recorded balance, in minor units. It must equal `StatementRefusal.difference_minor`."""
+    reason: builtins.str
+    """The reason for the correction: up to 140 characters on one line. Required."""
+    def __init__(
+        self,
+        *,
+        difference_minor: builtins.int = ...,
+        reason: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["difference_minor", b"difference_minor", "reason", b"reason"]) -> None: ...
+
+Global___StatementCorrection: typing_extensions.TypeAlias = StatementCorrection
+
+@typing.final
+class StatementRefusal(google.protobuf.message.Message):
+    """The reason for which an import would change nothing."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CODE_FIELD_NUMBER: builtins.int
+    MESSAGE_FIELD_NUMBER: builtins.int
+    DIFFERENCE_MINOR_FIELD_NUMBER: builtins.int
+    IS_CORRECTABLE_FIELD_NUMBER: builtins.int
+    code: Global___StatementRefusalCode.ValueType
+    """The kind of refusal."""
+    message: builtins.str
+    """The explanation for staff, which names the difference, the last imported day and what to download."""
+    difference_minor: builtins.int
+    """The amount that a correction would add to the recorded balance, in minor units. It may be zero or negative."""
+    is_correctable: builtins.bool
+    """True if a `StatementCorrection` with this difference gets the statement imported."""
+    def __init__(
+        self,
+        *,
+        code: Global___StatementRefusalCode.ValueType = ...,
+        message: builtins.str = ...,
+        difference_minor: builtins.int = ...,
+        is_correctable: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["code", b"code", "difference_minor", b"difference_minor", "is_correctable", b"is_correctable", "message", b"message"]) -> None: ...
+
+Global___StatementRefusal: typing_extensions.TypeAlias = StatementRefusal
+
+@typing.final
+class RealAccount(google.protobuf.message.Message):
+    """What the imported statements say about a bank's real account."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    BANK_FIELD_NUMBER: builtins.int
+    IBAN_FIELD_NUMBER: builtins.int
+    FIRST_DATE_FIELD_NUMBER: builtins.int
+    IMPORTED_THROUGH_FIELD_NUMBER: builtins.int
+    BALANCE_MINOR_FIELD_NUMBER: builtins.int
+    CURRENCY_FIELD_NUMBER: builtins.int
+    bank: builtins.str
+    """The bank of the cluster that the account belongs to."""
+    iban: builtins.str
+    """The IBAN of the account."""
+    first_date: builtins.str
+    """The first day that the statements cover, written `YYYY-MM-DD`. It is empty before the first import."""
+    imported_through: builtins.str
+    """The last day that the statements cover, written `YYYY-MM-DD`. It is empty before the first import."""
+    balance_minor: builtins.int
+    """The balance after the last imported entry, in minor units of `currency`."""
+    currency: builtins.str
+    """The cluster's currency, as an ISO 4217 code."""
+    def __init__(
+        self,
+        *,
+        bank: builtins.str = ...,
+        iban: builtins.str = ...,
+        first_date: builtins.str = ...,
+        imported_through: builtins.str = ...,
+        balance_minor: builtins.int = ...,
+        currency: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["balance_minor", b"balance_minor", "bank", b"bank", "currency", b"currency", "first_date", b"first_date", "iban", b"iban", "imported_through", b"imported_through"]) -> None: ...
+
+Global___RealAccount: typing_extensions.TypeAlias = RealAccount
 
 @typing.final
 class BankStatementEntry(google.protobuf.message.Message):
@@ -171,7 +392,7 @@ class BankStatementEntry(google.protobuf.message.Message):
     """
     is_return: builtins.bool
     """True if another mark, usually `RtrInf`, says that the entry undoes an earlier transfer. A return is treated as a
-    reversal. Unlike `is_reversal`, this field is not part of a credit's identity.
+    reversal.
     """
     def __init__(
         self,
@@ -207,6 +428,7 @@ class BankTransfer(google.protobuf.message.Message):
     BANK_FIELD_NUMBER: builtins.int
     IS_RECORDED_FIELD_NUMBER: builtins.int
     IS_RETRY_FIELD_NUMBER: builtins.int
+    DISPOSITION_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The identity of the transfer. It is empty for an entry that is never recorded."""
     state: Global___BankTransferState.ValueType
@@ -225,6 +447,8 @@ class BankTransfer(google.protobuf.message.Message):
     """True if an imported statement has already contained the transfer."""
     is_retry: builtins.bool
     """In a preview, true for a matched transfer whose deposit was declined earlier, and which an import tries again."""
+    disposition: Global___TransferDisposition.ValueType
+    """For `BANK_TRANSFER_STATE_DISMISSED`, why the credit is not deposited, if staff have said so."""
     @property
     def entry(self) -> Global___BankStatementEntry:
         """The entry. Its `account` is the account that has been credited, that the bank has declined, or that is to be
@@ -243,9 +467,10 @@ class BankTransfer(google.protobuf.message.Message):
         bank: builtins.str = ...,
         is_recorded: builtins.bool = ...,
         is_retry: builtins.bool = ...,
+        disposition: Global___TransferDisposition.ValueType = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["entry", b"entry"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "entry", b"entry", "id", b"id", "is_recorded", b"is_recorded", "is_retry", b"is_retry", "name", b"name", "reason", b"reason", "state", b"state", "transaction_id", b"transaction_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "disposition", b"disposition", "entry", b"entry", "id", b"id", "is_recorded", b"is_recorded", "is_retry", b"is_retry", "name", b"name", "reason", b"reason", "state", b"state", "transaction_id", b"transaction_id"]) -> None: ...
 
 Global___BankTransfer: typing_extensions.TypeAlias = BankTransfer
 
@@ -256,17 +481,23 @@ class PreviewStatementRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     STATEMENT_FIELD_NUMBER: builtins.int
+    CORRECTION_FIELD_NUMBER: builtins.int
     @property
     def statement(self) -> Global___BankStatement:
         """The statement. Required."""
+
+    @property
+    def correction(self) -> Global___StatementCorrection:
+        """The correction with which the statement would be imported, if it needs one."""
 
     def __init__(
         self,
         *,
         statement: Global___BankStatement | None = ...,
+        correction: Global___StatementCorrection | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["statement", b"statement"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["statement", b"statement"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["correction", b"correction", "statement", b"statement"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["correction", b"correction", "statement", b"statement"]) -> None: ...
 
 Global___PreviewStatementRequest: typing_extensions.TypeAlias = PreviewStatementRequest
 
@@ -278,23 +509,38 @@ class PreviewStatementResponse(google.protobuf.message.Message):
 
     TRANSFERS_FIELD_NUMBER: builtins.int
     MISSING_FIELD_NUMBER: builtins.int
+    REFUSAL_FIELD_NUMBER: builtins.int
+    HAS_NEWS_FIELD_NUMBER: builtins.int
+    STARTS_ACCOUNT_FIELD_NUMBER: builtins.int
+    has_news: builtins.bool
+    """True if an import would record an entry or a correction, or advance the last imported day."""
+    starts_account: builtins.bool
+    """True if this would be the account's first import, which sets its opening balance."""
     @property
     def transfers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
         """One transfer for each entry, in the same order."""
 
     @property
     def missing(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
-        """Up to 1,000 credits that earlier statements had for the same dates, and that this statement lacks. Either a
+        """Up to 1,000 entries that earlier statements had for the same dates, and that this statement lacks. Either a
         statement does not cover whole days, or one has been altered.
         """
+
+    @property
+    def refusal(self) -> Global___StatementRefusal:
+        """Set if an import would be refused. `transfers` then shows what a corrected import would do."""
 
     def __init__(
         self,
         *,
         transfers: collections.abc.Iterable[Global___BankTransfer] | None = ...,
         missing: collections.abc.Iterable[Global___BankTransfer] | None = ...,
+        refusal: Global___StatementRefusal | None = ...,
+        has_news: builtins.bool = ...,
+        starts_account: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["missing", b"missing", "transfers", b"transfers"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["refusal", b"refusal"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["has_news", b"has_news", "missing", b"missing", "refusal", b"refusal", "starts_account", b"starts_account", "transfers", b"transfers"]) -> None: ...
 
 Global___PreviewStatementResponse: typing_extensions.TypeAlias = PreviewStatementResponse
 
@@ -306,22 +552,35 @@ class ImportStatementRequest(google.protobuf.message.Message):
 
     STATEMENT_FIELD_NUMBER: builtins.int
     ACTOR_FIELD_NUMBER: builtins.int
+    CORRECTION_FIELD_NUMBER: builtins.int
+    EARLIER_CASH_MINOR_FIELD_NUMBER: builtins.int
     actor: builtins.str
     """The user name of the person who imports the statement. It is required with the operator's certificate. In a
     call with a session token, it is ignored and the token's user is recorded instead.
     """
+    earlier_cash_minor: builtins.int
+    """How much of the cash desks' cash was paid into the account before its first imported statement, in minor
+    units. If set, it replaces the earlier answer.
+    """
     @property
     def statement(self) -> Global___BankStatement:
         """The statement, in which each matched entry has the account that `PreviewStatement` returned. Required."""
+
+    @property
+    def correction(self) -> Global___StatementCorrection:
+        """The correction, if `PreviewStatement` has returned a correctable refusal."""
 
     def __init__(
         self,
         *,
         statement: Global___BankStatement | None = ...,
         actor: builtins.str = ...,
+        correction: Global___StatementCorrection | None = ...,
+        earlier_cash_minor: builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["statement", b"statement"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "statement", b"statement"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_earlier_cash_minor", b"_earlier_cash_minor", "correction", b"correction", "earlier_cash_minor", b"earlier_cash_minor", "statement", b"statement"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_earlier_cash_minor", b"_earlier_cash_minor", "actor", b"actor", "correction", b"correction", "earlier_cash_minor", b"earlier_cash_minor", "statement", b"statement"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_earlier_cash_minor", b"_earlier_cash_minor"]) -> typing.Literal["earlier_cash_minor"] | None: ...
 
 Global___ImportStatementRequest: typing_extensions.TypeAlias = ImportStatementRequest
 
@@ -379,19 +638,25 @@ class ListUnmatchedTransfersResponse(google.protobuf.message.Message):
 
     TRANSFERS_FIELD_NUMBER: builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    ACCOUNTS_FIELD_NUMBER: builtins.int
     next_page_token: builtins.str
     """The value to pass as `page_token` to request the next page. It is empty on the last page."""
     @property
     def transfers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
         """The transfers on this page."""
 
+    @property
+    def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___RealAccount]:
+        """The real account of each bank that has an IBAN."""
+
     def __init__(
         self,
         *,
         transfers: collections.abc.Iterable[Global___BankTransfer] | None = ...,
         next_page_token: builtins.str = ...,
+        accounts: collections.abc.Iterable[Global___RealAccount] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "transfers", b"transfers"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "next_page_token", b"next_page_token", "transfers", b"transfers"]) -> None: ...
 
 Global___ListUnmatchedTransfersResponse: typing_extensions.TypeAlias = ListUnmatchedTransfersResponse
 
@@ -406,6 +671,7 @@ class ResolveTransferRequest(google.protobuf.message.Message):
     REASON_FIELD_NUMBER: builtins.int
     ACTOR_FIELD_NUMBER: builtins.int
     DESPITE_REVERSAL_FIELD_NUMBER: builtins.int
+    DISPOSITION_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The ID of the transfer. Required."""
     account: builtins.str
@@ -420,6 +686,8 @@ class ResolveTransferRequest(google.protobuf.message.Message):
     """Must be true to credit a transfer whose state is `BANK_TRANSFER_STATE_REVERSED`. An assignment that was
     proposed before the reversal arrived is therefore refused.
     """
+    disposition: Global___TransferDisposition.ValueType
+    """For the dismissal of a credit, why it is not deposited. It replaces the disposition of a dismissed credit."""
     def __init__(
         self,
         *,
@@ -428,8 +696,9 @@ class ResolveTransferRequest(google.protobuf.message.Message):
         reason: builtins.str = ...,
         actor: builtins.str = ...,
         despite_reversal: builtins.bool = ...,
+        disposition: Global___TransferDisposition.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "actor", b"actor", "despite_reversal", b"despite_reversal", "id", b"id", "reason", b"reason"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "actor", b"actor", "despite_reversal", b"despite_reversal", "disposition", b"disposition", "id", b"id", "reason", b"reason"]) -> None: ...
 
 Global___ResolveTransferRequest: typing_extensions.TypeAlias = ResolveTransferRequest
 

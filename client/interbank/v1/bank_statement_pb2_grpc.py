@@ -28,9 +28,9 @@ if _version_not_supported:
 class BankStatementServiceStub(object):
     """Turns the transfers on the statement of a real bank account into deposits. The gateway serves it.
 
-    The gateway derives each transfer's identity from its content, so a transfer is credited at most once, however
-    the statements overlap. A transfer that is not credited stays in the list of unmatched transfers until an
-    operator resolves it.
+    The gateway records every booked entry, and an import must lead from the recorded balance to the statement's
+    closing balance. A transfer is therefore credited at most once, however the statements overlap. A transfer that
+    is not credited stays in the list of unmatched transfers until an operator resolves it.
     """
 
     def __init__(self, channel):
@@ -64,9 +64,9 @@ class BankStatementServiceStub(object):
 class BankStatementServiceServicer(object):
     """Turns the transfers on the statement of a real bank account into deposits. The gateway serves it.
 
-    The gateway derives each transfer's identity from its content, so a transfer is credited at most once, however
-    the statements overlap. A transfer that is not credited stays in the list of unmatched transfers until an
-    operator resolves it.
+    The gateway records every booked entry, and an import must lead from the recorded balance to the statement's
+    closing balance. A transfer is therefore credited at most once, however the statements overlap. A transfer that
+    is not credited stays in the list of unmatched transfers until an operator resolves it.
     """
 
     def PreviewStatement(self, request, context):
@@ -81,12 +81,13 @@ class BankStatementServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ImportStatement(self, request, context):
-        """Records the new transfers of a statement, and deposits those that name an account.
+        """Records the new entries of a statement, and deposits the credits that name an account.
 
         Errors:
 
         - `INVALID_ARGUMENT`: as for `PreviewStatement`, or an entry names an account that its reference does not.
-        - `FAILED_PRECONDITION`: the statement is waiting for a second operator (see `ProposalService`).
+        - `FAILED_PRECONDITION`: `PreviewStatement` returns a `refusal` for the same statement and correction, or the
+        statement is waiting for a second operator (see `ProposalService`).
         - `UNAVAILABLE`: some transfers are left because the bank is unavailable. Repeat the request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -149,9 +150,9 @@ def add_BankStatementServiceServicer_to_server(servicer, server):
 class BankStatementService(object):
     """Turns the transfers on the statement of a real bank account into deposits. The gateway serves it.
 
-    The gateway derives each transfer's identity from its content, so a transfer is credited at most once, however
-    the statements overlap. A transfer that is not credited stays in the list of unmatched transfers until an
-    operator resolves it.
+    The gateway records every booked entry, and an import must lead from the recorded balance to the statement's
+    closing balance. A transfer is therefore credited at most once, however the statements overlap. A transfer that
+    is not credited stays in the list of unmatched transfers until an operator resolves it.
     """
 
     @staticmethod

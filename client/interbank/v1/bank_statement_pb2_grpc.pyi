@@ -92,9 +92,9 @@ _BankStatementServiceResolveTransferType = typing_extensions.TypeVar(
 class BankStatementServiceStub(typing.Generic[_BankStatementServicePreviewStatementType, _BankStatementServiceImportStatementType, _BankStatementServiceListUnmatchedTransfersType, _BankStatementServiceResolveTransferType]):
     """Turns the transfers on the statement of a real bank account into deposits. The gateway serves it.
 
-    The gateway derives each transfer's identity from its content, so a transfer is credited at most once, however
-    the statements overlap. A transfer that is not credited stays in the list of unmatched transfers until an
-    operator resolves it.
+    The gateway records every booked entry, and an import must lead from the recorded balance to the statement's
+    closing balance. A transfer is therefore credited at most once, however the statements overlap. A transfer that
+    is not credited stays in the list of unmatched transfers until an operator resolves it.
     """
 
     @typing.overload
@@ -146,12 +146,13 @@ class BankStatementServiceStub(typing.Generic[_BankStatementServicePreviewStatem
     """
 
     ImportStatement: _BankStatementServiceImportStatementType
-    """Records the new transfers of a statement, and deposits those that name an account.
+    """Records the new entries of a statement, and deposits the credits that name an account.
 
     Errors:
 
     - `INVALID_ARGUMENT`: as for `PreviewStatement`, or an entry names an account that its reference does not.
-    - `FAILED_PRECONDITION`: the statement is waiting for a second operator (see `ProposalService`).
+    - `FAILED_PRECONDITION`: `PreviewStatement` returns a `refusal` for the same statement and correction, or the
+      statement is waiting for a second operator (see `ProposalService`).
     - `UNAVAILABLE`: some transfers are left because the bank is unavailable. Repeat the request.
     """
 
@@ -192,9 +193,9 @@ BankStatementServiceAsyncStub: typing_extensions.TypeAlias = BankStatementServic
 class BankStatementServiceServicer(metaclass=abc.ABCMeta):
     """Turns the transfers on the statement of a real bank account into deposits. The gateway serves it.
 
-    The gateway derives each transfer's identity from its content, so a transfer is credited at most once, however
-    the statements overlap. A transfer that is not credited stays in the list of unmatched transfers until an
-    operator resolves it.
+    The gateway records every booked entry, and an import must lead from the recorded balance to the statement's
+    closing balance. A transfer is therefore credited at most once, however the statements overlap. A transfer that
+    is not credited stays in the list of unmatched transfers until an operator resolves it.
     """
 
     @abc.abstractmethod
@@ -216,12 +217,13 @@ class BankStatementServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.bank_statement_pb2.ImportStatementRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.bank_statement_pb2.ImportStatementResponse, collections.abc.Awaitable[interbank.v1.bank_statement_pb2.ImportStatementResponse]]:
-        """Records the new transfers of a statement, and deposits those that name an account.
+        """Records the new entries of a statement, and deposits the credits that name an account.
 
         Errors:
 
         - `INVALID_ARGUMENT`: as for `PreviewStatement`, or an entry names an account that its reference does not.
-        - `FAILED_PRECONDITION`: the statement is waiting for a second operator (see `ProposalService`).
+        - `FAILED_PRECONDITION`: `PreviewStatement` returns a `refusal` for the same statement and correction, or the
+          statement is waiting for a second operator (see `ProposalService`).
         - `UNAVAILABLE`: some transfers are left because the bank is unavailable. Repeat the request.
         """
 

@@ -51,6 +51,18 @@ class State(IntEnum):
     PENDING = 9
     FOREIGN_CURRENCY = 10
     REVERSED = 11
+    REPEATED = 12
+    BEFORE_START = 13
+
+
+class Disposition(IntEnum):
+    """Why a credit was dismissed. The values match interbank.v1.TransferDisposition."""
+
+    UNSPECIFIED = 0
+    CASH_PAID_IN = 1
+    OWN_MONEY = 2
+    SENT_BACK = 3
+    DEPOSITED_BY_HAND = 4
 
 
 class StatementEntry(Record, frozen=True):
@@ -113,6 +125,19 @@ class BankTransfer(Record, frozen=True):
     text: str = ""
     """Personal data, like ``counterparty``. Both are stored only while staff need them to resolve the transfer."""
     counterparty: str = ""
+    is_counted: bool = False
+    """True if the entry is part of its `RealAccount`'s balance.
+
+    An entry that release 3.1 recorded, or that a step back kept, is counted once an import has contained it.
+    """
+    credited_sequence: int = 0
+    """The sequence number of the committed deposit. It is 0 while the record is open, even after the deposit."""
+    disposition: Disposition = Disposition.UNSPECIFIED
+
+    @property
+    def signed_minor(self) -> int:
+        """The amount by which the entry changes the account's balance."""
+        return self.amount_minor if self.is_credit else -self.amount_minor
 
     @property
     def row_id(self) -> str:

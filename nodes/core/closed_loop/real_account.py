@@ -1,0 +1,36 @@
+"""The records of a bank's real account, apart from its entries (`nodes.core.closed_loop.bank_transfers`).
+
+The balance always equals the opening balance, plus the counted entries, plus the corrections that are not filled.
+Dates are written ``YYYY-MM-DD``, and amounts are signed.
+"""
+
+from nodes.core.models import Record
+
+
+class RealAccount(Record, frozen=True):
+    """What the imported statements say about the account ``iban``, which belongs to ``bank``."""
+
+    iban: str
+    bank: str
+    first_date: str
+    opening_minor: int
+    """The balance before the first counted entry."""
+    imported_through: str
+    balance_minor: int
+    earlier_cash_minor: int = 0
+    """How much of the cash desks' cash was paid into the account before ``first_date``, as staff have stated."""
+
+
+class Correction(Record, frozen=True):
+    """An amount that an operator has added to the balance, in order to import a statement that was refused."""
+
+    id: str
+    iban: str
+    booking_date: str
+    amount_minor: int
+    reason: str
+    actor: str
+    since_date: str = ""
+    """The first day on which the entries that explain the amount may have been booked."""
+    is_filled: bool = False
+    """True once a later statement has supplied those entries. The correction then no longer counts."""
