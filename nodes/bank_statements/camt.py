@@ -1,16 +1,15 @@
-"""Reads the ISO 20022 camt.053 statements of a real bank account, for the staff's page and the `cluster` command.
+"""Reads one ISO 20022 file about a real bank account: a statement (camt.053) or a report (camt.052).
 
-The gateway derives a transfer's identity from the fields that this module returns. The same transfer must
-therefore yield the same fields in every version of camt.053, and in every later release of this module.
+The gateway recognizes an entry by its date, its amount and the member's reference in its text. The same entry must
+therefore yield the same fields in every version of both formats, and in every later release of this module.
 """
 
 import re
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
-from datetime import date
+from datetime import date, timedelta
 from decimal import Decimal
-from hashlib import sha256
+from typing import NamedTuple
 from xml.parsers import expat
 
 from lxml import etree
@@ -18,10 +17,12 @@ from lxml import etree
 from interbank.money import normalize_currency, parse_amount
 from interbank.sanitize import quote
 from interbank.spreadsheets import EncodingError, choose_encoding
-from interbank.v1.bank_statement_pb2 import BankStatement, BankStatementEntry
+from interbank.v1.bank_statement_pb2 import BankStatementEntry
 
 FILE_BYTES_MAX = 20_000_000
 """A statement of 2,000 entries has up to 6 MB."""
+PARTS_MAX = 1000
+"""The most statements in one upload, which is enough for the daily files of two years."""
 
 _NODES_MAX = 1_000_000
 """Each tag and each attribute needs memory, however few bytes it has. Empty tags and attributes count twice."""
@@ -33,56 +34,94 @@ _FORMAT = re.compile(r"([a-z]{4}\.[0-9]{3})\.[0-9]{3}\.[0-9]{2}")
 _DECIMAL = re.compile(r"\+?([0-9]+\.?[0-9]*|\.[0-9]+)")
 _PART_AMOUNTS = "Amt", "AmtDtls/TxAmt/Amt", "AmtDtls/CntrValAmt/Amt", "AmtDtls/InstdAmt/Amt"
 """The places in which banks state the amount of one transfer of an entry, in order of preference."""
-_ADVICE = "download the statement from the bank again, in the format camt.053"
+_ADVICE = "download the statement from the bank again, in the format camt.053 or camt.052"
 _TOO_LARGE = "the file is too large; download a statement for fewer days"
+_OTHER_FORMATS = {
+    "a PDF document": re.compile(rb"\A%PDF"),
+    "an Excel workbook": re.compile(rb"\A\xd0\xcf\x11\xe0"),
+    "an archive other than ZIP": re.compile(rb"\A(\x1f\x8b|7z\xbc|Rar!)"),
+    "an OFX statement": re.compile(rb"OFXHEADER"),
+    "an MT940 or MT942 statement": re.compile(rb"\A[^<]*:20:[^<]*:25:"),
+    "a CSV file": re.compile(rb"\A[^<{\n]*[,;\t][^<\n]*[^<\s]"),
+}
+"""The other downloads that banks offer, each with a pattern for the start of its file."""
+_START_BYTES = 1024
+_BALANCE_TYPES = "PRCD", "OPBD", "ITBD", "CLBD"
+"""The types of booked balances, in the order in which they occur on one day."""
 
 _Element = etree._Element
 
 
-def read_bank_statement(data: bytes) -> BankStatement:
-    """Return the content of a camt.053 file for one account.
+class Balance(NamedTuple):
+    """A booked balance, which is negative if the account is overdrawn."""
 
-    If the file has several statements, such as one for each day, they are joined, and the entries in which they
-    overlap appear once. For an account without an IBAN, ``iban`` is the bank's own account number.
+    day: str
+    code: str
+    amount_minor: int
+    currency: str
+    is_interim: bool
+    """The balance stands between two pages of a statement, or between two reports of one day."""
+
+
+class Part(NamedTuple):
+    """One statement or report of a file."""
+
+    name: str
+    account: str
+    """The IBAN or, for an account without one, the bank's own account number."""
+    entries: list[BankStatementEntry]
+    opening: Balance | None
+    closing: Balance | None
+    id: str
+    page: int
+    """The number of the page, which is 1 if the bank does not number them."""
+    rank: tuple[int, str]
+    """The bank's sequence number and the time of creation, which order the parts of one day if nothing else does."""
+
+
+def read_file(name: str, data: bytes) -> list[Part]:
+    """Return the statements or reports of a file, in the file's order.
 
     Raises `ValueError` with a message for the person who chose the file.
     """
-    elements = _parse(data).findall("BkToCstmrStmt/Stmt")
-    accounts = {_text(each, "Acct/Id/IBAN", "Acct/Id/Othr/Id").replace(" ", "").upper() for each in elements}
-    if not accounts or "" in accounts:
-        raise ValueError(f"the file contains no statement, or its account (Acct) is missing; {_ADVICE}")
-    if len(accounts) > 1:
-        raise ValueError("the file contains several accounts; download the statement of only one account")
-    statement, earlier = BankStatement(iban=accounts.pop()[:_NAME_MAX]), Counter[bytes]()
+    root, parts = _parse(data), []
+    elements = root.findall("*/Stmt") + root.findall("*/Rpt")
+    if not 0 < len(elements) <= PARTS_MAX:
+        raise ValueError(_TOO_LARGE if elements else f"the file contains no statement; {_ADVICE}")
+    message_page = _text(root, "*/GrpHdr/MsgPgntn/PgNb")
     for number, element in enumerate(elements, 1):
-        place, counts = f"statement {number}", Counter[bytes]()
+        place, entries = f"statement {number}", list[BankStatementEntry]()
+        if not (account := _text(element, "Acct/Id/IBAN", "Acct/Id/Othr/Id", "Acct/Id/PrtryAcct/Id")):
+            raise ValueError(f"in {place}, its account (Acct) is missing; {_ADVICE}")
         try:
-            _read_closing_balance(element, statement)
+            balances = _read_balances(element)
             for position, entry in enumerate(element.iterfind("Ntry"), 1):
                 place = f"entry {position} of statement {number}"
-                references = _digest_references(entry)
-                for transfer in _read_transfers(entry):
-                    counts[key := transfer.SerializeToString() + references] += 1
-                    if counts[key] > earlier[key]:
-                        earlier[key] += 1
-                        statement.entries.append(transfer)
+                entries += _read_transfers(entry)
         except ValueError as error:
             raise ValueError(f"in {place}, {error}; {_ADVICE}") from None
-    return statement
-
-
-def _digest_references(entry: _Element) -> bytes:
-    """Hash the further references of an entry, which alone tell equal transfers on two pages apart."""
-    # Some banks number the entries of each statement afresh, so NtryRef is the last resort.
-    texts = [_text(entry, "AcctSvcrRef", "NtryRef")]
-    texts += [_clean(found.text or "") for found in entry.iterfind("NtryDtls/TxDtls/Refs/*")]
-    return sha256("\n".join(texts).encode()).digest()
+        page = _text(element, "StmtPgntn/PgNb", "RptPgntn/PgNb") or message_page
+        parts.append(
+            Part(
+                f"{name}, statement {number}" if len(elements) > 1 else name,
+                account.replace(" ", "").upper()[:_NAME_MAX],
+                entries,
+                *_choose_balances(balances, entries),
+                id=_text(element, "Id"),
+                page=_number(page) or 1,
+                rank=(_number(_text(element, "ElctrncSeqNb", "LglSeqNb")), _text(element, "CreDtTm")),
+            )
+        )
+    return parts
 
 
 def _parse(data: bytes) -> _Element:
-    """Return the root of a camt.053 document, whose elements have lost their namespace."""
+    """Return the root of a camt.053 or camt.052 document, whose elements have lost their namespace."""
     if len(data) > FILE_BYTES_MAX:
         raise ValueError(_TOO_LARGE)
+    for name, pattern in _OTHER_FORMATS.items():
+        if pattern.search(data[:_START_BYTES]):
+            raise ValueError(f"the file is {name}; {_ADVICE}")
     # The parsers get UTF-8, and ignore the declaration, so they see exactly the tags that are counted here.
     try:
         data = data.decode(choose_encoding(data)).encode().lstrip()
@@ -99,7 +138,7 @@ def _parse(data: bytes) -> _Element:
         raise ValueError(f"the file is not well-formed XML at line {error.lineno}; {_ADVICE}") from None
     namespace = root.nsmap.get(root.prefix, "")
     found = _FORMAT.search(namespace) if len(namespace) <= _NAME_MAX else None
-    if not found or found[1] != "camt.053":
+    if not found or found[1] not in ("camt.053", "camt.052"):
         raise ValueError(f"the file is {f'a {found[1]} document' if found else 'not a bank statement'}; {_ADVICE}")
     for element in root.iter(f"{{{namespace}}}*"):
         element.tag = etree.QName(element).localname
@@ -119,12 +158,43 @@ def _check_prolog(data: bytes) -> None:
         raise ValueError(f"the file is not a bank statement; {_ADVICE}")
 
 
-def _read_closing_balance(element: _Element, statement: BankStatement) -> None:
-    for balance in element.iterfind("Bal"):
-        if _text(balance, "Tp/CdOrPrtry/Cd") == "CLBD" and (day := _date(balance, "Dt")) >= statement.closing_date:
-            amount_minor, statement.closing_currency = _money(balance.find("Amt"))
-            statement.closing_balance_minor = amount_minor if _is_credit(balance) else -amount_minor
-            statement.closing_date = day
+def _read_balances(element: _Element) -> list[Balance]:
+    """Return the booked balances of a statement in the currency of its account, oldest first."""
+    balances = []
+    for found in element.iterfind("Bal"):
+        code = _text(found, "Tp/CdOrPrtry/Cd", "Tp/CdOrPrtry/Prtry", "Tp/Cd", "Tp/Prtry")
+        if code not in _BALANCE_TYPES:
+            continue
+        if not (day := _date(found, "Dt")):
+            raise ValueError(f"the date (Dt) of the balance {code} is missing")
+        amount_minor, currency = _money(found.find("Amt"))
+        is_interim = code == "ITBD" or _text(found, "Tp/SubTp/Cd") == "INTM"
+        balances.append(Balance(day, code, amount_minor * (1 if _is_credit(found) else -1), currency, is_interim))
+    currencies = [balance.currency for balance in balances]
+    currency = min(currencies, key=_text(element, "Acct/Ccy").__ne__, default="")
+    return sorted(
+        (balance for balance in balances if balance.currency == currency),
+        key=lambda balance: (balance.day, _BALANCE_TYPES.index(balance.code)),
+    )
+
+
+def _choose_balances(
+    balances: list[Balance], entries: list[BankStatementEntry]
+) -> tuple[Balance | None, Balance | None]:
+    """Return the balances before and after the ``entries``. The first is dated with the first day that it covers."""
+    days = [entry.booking_date for entry in entries if entry.is_booked]
+    stated = [balance for code in ("OPBD", "PRCD") for balance in balances if balance.code == code]
+    others = [balance for balance in balances if balance.code in ("ITBD", "CLBD")]
+    opening = stated[0] if stated else others.pop(0) if len(others) > 1 else None
+    # A statement of past days may also tell today's balance, to which its entries do not lead.
+    final = [balance for balance in others if balance.code == "CLBD" and balance.day >= max(days, default="")]
+    closing = (final or others)[-1] if others else None
+    if opening:
+        day = date.fromisoformat(opening.day)
+        if opening.code in ("PRCD", "CLBD") and day < date.max:  # These close the day with which they are dated.
+            day += timedelta(1)
+        opening = opening._replace(day=min([day.isoformat(), *days, *([closing.day] if closing else [])]))
+    return opening, closing
 
 
 def _read_transfers(entry: _Element) -> Iterator[BankStatementEntry]:
@@ -236,6 +306,10 @@ def _date(element: _Element, name: str) -> str:
         return text and date.fromisoformat(text[:10]).isoformat()
     except ValueError:
         raise ValueError(f"{quote(text)} is not a valid date") from None
+
+
+def _number(text: str) -> int:
+    return int(text) if re.fullmatch("[0-9]{1,18}", text) else 0
 
 
 def _text(element: _Element, *paths: str) -> str:
