@@ -76,7 +76,7 @@ class Part(NamedTuple):
     page: int
     """The number of the page, which is 1 if the bank does not number them."""
     rank: tuple[int, str]
-    """The bank's sequence number and the time of creation, which order the parts of one day if nothing else does."""
+    """The bank's sequence number and the time of creation, by which the parts of one day are sorted."""
 
 
 def read_file(name: str, data: bytes) -> list[Part]:
@@ -181,7 +181,7 @@ def _read_balances(element: _Element) -> list[Balance]:
 def _choose_balances(
     balances: list[Balance], entries: list[BankStatementEntry]
 ) -> tuple[Balance | None, Balance | None]:
-    """Return the balances before and after the ``entries``. The first is dated with the first day that it covers."""
+    """Return the balances before and after the ``entries``. The former gets the first day that is covered."""
     days = [entry.booking_date for entry in entries if entry.is_booked]
     stated = [balance for code in ("OPBD", "PRCD") for balance in balances if balance.code == code]
     others = [balance for balance in balances if balance.code in ("ITBD", "CLBD")]

@@ -1,12 +1,22 @@
 """Sorts and describes the transfers of a bank statement, for the staff's page, the command and a proposal."""
 
 import json
+from collections import Counter
 from collections.abc import Iterable
 from hashlib import sha256
+from itertools import islice
 from typing import NamedTuple
 
-from interbank.money import format_money
-from interbank.v1.bank_statement_pb2 import BankStatement, BankTransfer, ImportStatementRequest
+from interbank.money import format_money, parse_amount
+from interbank.v1 import bank_statement_pb2 as pb
+from interbank.v1.bank_statement_pb2 import (
+    BankStatement,
+    BankStatementEntry,
+    BankTransfer,
+    ImportStatementRequest,
+    StatementCorrection,
+    StatementPart,
+)
 from nodes.core.closed_loop.bank_transfers import State
 from nodes.presentation.declines import explain_decline
 
@@ -23,6 +33,13 @@ _STATES = {
     State.FOREIGN_CURRENCY: "Foreign currency",
     State.REVERSED: "Taken back by a reversal",
 }
+DISPOSITIONS: dict[int, str] = {
+    pb.TRANSFER_DISPOSITION_CASH_PAID_IN: "Cash that we paid in",
+    pb.TRANSFER_DISPOSITION_OWN_MONEY: "Our own money, or interest",
+    pb.TRANSFER_DISPOSITION_SENT_BACK: "Sent back to its payer",
+    pb.TRANSFER_DISPOSITION_DEPOSITED_BY_HAND: "Deposited by hand",
+}
+"""What a dismissed credit was."""
 
 
 class Transfers(NamedTuple):
@@ -43,14 +60,6 @@ class Transfers(NamedTuple):
         """The amounts of the `due` transfers that the bank has declined earlier."""
         return [transfer.entry.amount_minor for transfer in self.due if transfer.is_retry]
 
-    @property
-    def has_news(self) -> bool:
-        """Whether an import would credit or record anything."""
-        return bool(self.due) or not all(
-            transfer.is_recorded and State(transfer.state) is not State.MATCHED
-            for transfer in (*self.unmatched, *self.to_dismiss)
-        )
-
 
 def group_transfers(transfers: Iterable[BankTransfer]) -> Transfers:
     """Group the transfers of a preview or of a finished import."""
@@ -68,34 +77,51 @@ def group_transfers(transfers: Iterable[BankTransfer]) -> Transfers:
     return groups
 
 
-def request_import(statement: BankStatement, preview: Iterable[BankTransfer]) -> ImportStatementRequest:
+def request_import(
+    statement: BankStatement, preview: Iterable[BankTransfer], correction: StatementCorrection | None = None
+) -> ImportStatementRequest:
     """Return the request that credits only the transfers that the ``preview`` has matched."""
-    request = ImportStatementRequest(statement=statement)
+    request = ImportStatementRequest(statement=statement, correction=correction)
     for entry, transfer in zip(request.statement.entries, preview, strict=True):
         entry.account = transfer.entry.account if State(transfer.state) is State.MATCHED else ""
     return request
 
 
 def fingerprint(statement: BankStatement) -> str:
-    """Return 80 bits of a hash of the booked entries, by which two people can tell that they have the same ones.
+    """Return 80 bits of a hash by which two people can tell that they have downloaded the same days.
 
-    Totals are not enough, because a forger can keep them and replace the members' references.
+    The hash covers the booked credits and debits, and the balances before and after them. It does not depend on
+    how the days are split into files, because an entry in which parts overlap counts once. Totals are not enough,
+    because a forger can keep them and replace the members' references.
     """
-    entries = sorted(
-        (
-            it.booking_date,
-            it.amount_minor,
-            it.currency,
-            it.is_credit,
-            it.is_reversal or (it.is_return and 2),  # A credit's ID depends on which of the marks it has.
-            it.bank_reference,
-            it.text,
-            it.counterparty,
-        )
-        for it in statement.entries
-        if it.is_booked
-    )
-    return sha256(json.dumps([statement.iban, entries]).encode()).digest()[:10].hex(" ", 2).upper()
+    entries, counts = iter(statement.entries), Counter[str]()
+    for part in statement.parts:
+        counts |= Counter(_identify(entry) for entry in islice(entries, part.entry_count) if entry.is_booked)
+    balances: list[int | None] = [None, None]
+    if statement.parts and (first := statement.parts[0]).HasField("opening_balance_minor"):
+        balances[0] = first.opening_balance_minor
+    if last := closing_part(statement):
+        balances[1] = last.closing_balance_minor
+    content = json.dumps([statement.iban, balances, sorted(counts.items())])
+    return sha256(content.encode()).digest()[:10].hex(" ", 2).upper()
+
+
+def _identify(entry: BankStatementEntry) -> str:
+    money = entry.amount_minor, entry.currency, entry.is_credit
+    texts = entry.bank_reference, entry.text, entry.counterparty
+    return json.dumps([entry.booking_date, *money, entry.is_reversal, entry.is_return, *texts])
+
+
+def closing_part(statement: BankStatement) -> StatementPart | None:
+    """Return the part with the latest closing balance, if any part has one."""
+    parts = [part for part in reversed(statement.parts) if part.HasField("closing_balance_minor")]
+    return max(parts, key=lambda part: part.closing_date, default=None)
+
+
+def parse_difference(text: str, currency: str) -> int:
+    """Convert the amount of a correction, which may have a sign, to minor units. Raises `ValueError`."""
+    text = text.strip().replace("\N{MINUS SIGN}", "-")
+    return -parse_amount(text[1:], currency) if text.startswith("-") else parse_amount(text.lstrip("+"), currency)
 
 
 def describe_state(state: int, reason: int = 0) -> str:

@@ -2,7 +2,7 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable
-from itertools import groupby
+from itertools import accumulate, groupby
 
 from interbank.sanitize import quote
 from interbank.v1.bank_statement_pb2 import BankStatement, BankStatementEntry
@@ -28,9 +28,6 @@ def read_upload(files: Iterable[File]) -> BankStatement:
             message.opening_balance_minor, message.currency = part.opening.amount_minor, part.opening.currency
         if part.closing:
             message.closing_balance_minor, message.currency = part.closing.amount_minor, part.closing.currency
-            if message.closing_date >= statement.closing_date:
-                statement.closing_balance_minor = message.closing_balance_minor
-                statement.closing_currency, statement.closing_date = message.currency, message.closing_date
     return statement
 
 
@@ -76,19 +73,19 @@ def _sort(parts: list[Part]) -> list[Part]:
     ordered = list[Part]()
     for _, group in groupby(parts, lambda part: _days(part)[0]):
         left = list(group)
+        passed = {minor for part in left for minor in _running_balances(part)}
         while left:
-            # A chain begins with a balance that more parts leave than reach.
+            # A chain begins with a balance that more parts leave than reach, and that lies inside none of them.
             leaving = Counter(part.opening.amount_minor for part in left if part.opening)
             leaving.subtract(part.closing.amount_minor for part in left if part.closing)
-            ranks = [
-                (
-                    not (ordered and _continues(ordered[-1], part) and _is_idle(part)),
-                    not (part.opening and leaving[part.opening.amount_minor] > 0),
-                    not (ordered and _continues(ordered[-1], part)),
-                )
-                for part in left
-            ]
-            ordered.append(left.pop(ranks.index(min(ranks))))
+            preferences = []
+            for part in left:
+                is_next = bool(ordered) and _continues(ordered[-1], part)
+                opening_minor = part.opening.amount_minor if part.opening else None
+                is_first = opening_minor is not None and leaving[opening_minor] > 0
+                is_idle = _continues(part, part)
+                preferences.append((is_next and is_idle, is_first, is_next, opening_minor not in passed))
+            ordered.append(left.pop(preferences.index(max(preferences))))
     return ordered
 
 
@@ -116,9 +113,10 @@ def _continues(first: Part, second: Part) -> bool:
     return bool(first.closing and second.opening and first.closing.amount_minor == second.opening.amount_minor)
 
 
-def _is_idle(part: Part) -> bool:
-    """Return whether a part ends with the balance with which it begins."""
-    return _continues(part, part)
+def _running_balances(part: Part) -> list[int]:
+    """Return the balances between the booked entries of a part."""
+    amounts = [entry.amount_minor * (1 if entry.is_credit else -1) for entry in part.entries if entry.is_booked]
+    return list(accumulate(amounts, initial=part.opening.amount_minor))[1:-1] if part.opening else []
 
 
 def _outline(entry: BankStatementEntry) -> tuple[str, int, bool]:

@@ -222,10 +222,9 @@ class AdminClient(Connection):
         return self._call(lambda: self._funding.RunBatch, request, timeout=deadlines.slow_call_s)
 
     def preview_statement(
-        self, statement: bank_statement_pb2.BankStatement
+        self, request: bank_statement_pb2.PreviewStatementRequest
     ) -> bank_statement_pb2.PreviewStatementResponse:
         """Return what has become of each entry of a bank statement, or what importing it would do."""
-        request = bank_statement_pb2.PreviewStatementRequest(statement=statement)
         return self._call(lambda: self._bank_statements.PreviewStatement, request, timeout=deadlines.slow_call_s)
 
     def import_statement(

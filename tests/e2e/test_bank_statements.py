@@ -7,12 +7,18 @@ import json
 import os
 import re
 import signal
+from concurrent.futures import ThreadPoolExecutor
+from datetime import date, timedelta
+from decimal import Decimal
 from types import SimpleNamespace
 
 import pytest
 from playwright.sync_api import expect
 
+from interbank.v1.bank_statement_pb2 import ListUnmatchedTransfersRequest
 from nodes.core.closed_loop.top_up import reference_of
+from orchestrator.admin.client import connect_gateway
+from orchestrator.config.cluster_yaml import load_config
 from tests.support import camt
 from tests.support.browser import Device, button, confirm, look_at
 from tests.support.running_cluster import call
@@ -69,13 +75,33 @@ def operators(campus, open_page):
     campus.passkeys = {name: page.device.credentials for name, page in zip(campus.links, pages, strict=True)}
 
 
-def transfer(text, amount, day, **options):
-    payer = camt.tag("RltdPties/Dbtr/Nm", "Anna Schmidt")
-    return camt.entry(camt.detail(text, payer), amount=amount, day=f"<Dt>2026-03-{day:02}</Dt>", **options)
+class RealBank:
+    """Writes the statements that continue the account, wherever earlier tests have left it."""
+
+    def __init__(self, campus):
+        with connect_gateway(load_config(campus.folder / "cluster.yaml")) as gateway:
+            query = ListUnmatchedTransfersRequest()
+            [account] = gateway._call(lambda: gateway._bank_statements.ListUnmatchedTransfers, query).accounts
+        self.start = date.fromisoformat(account.imported_through or "2026-03-01")
+        self.opening = Decimal(account.balance_minor) / 100
+
+    def day(self, number):
+        return str(self.start + timedelta(number))
+
+    def transfer(self, text, amount, day, *content):
+        return camt.booking(self.day(day), amount, text, camt.tag("RltdPties/Dbtr/Nm", "Anna Schmidt"), *content)
+
+    def top_up(self, member, amount, day):
+        return self.transfer(f"Top-up {reference_of(f'{member}@UNI').lower()}", amount, day)
+
+    def file(self, *entries, after=(), **options):
+        """Return a statement that begins after the entries ``after``."""
+        return camt.file_of(*entries, opening=self.opening + camt.total(*after), **options)
 
 
-def top_up(member, amount, day, **options):
-    return transfer(f"Top-up {reference_of(f'{member}@UNI').lower()}", amount, day, **options)
+@pytest.fixture
+def bank(campus):
+    return RealBank(campus)
 
 
 def balances(campus):
@@ -87,15 +113,22 @@ def gains(campus, before):
     return {name: minor - before[name] for name, minor in balances(campus).items() if minor != before[name]}
 
 
-def choose(form, content):
-    form.locator("[type=file]").set_input_files({"name": "upload", "mimeType": "text/plain", "buffer": content})
+def choose(form, *contents):
+    files = [{"name": f"upload{n}", "mimeType": "text/plain", "buffer": data} for n, data in enumerate(contents)]
+    form.locator("[type=file]").set_input_files(files)
     form.get_by_role("button", name="Preview").click()
 
 
-def preview(page, content):
+def preview(page, *contents):
     page.goto("/top-ups")
-    choose(form := page.get_by_role("form", name="Upload a bank statement"), content)
+    choose(form := page.get_by_role("form", name="Upload a bank statement"), *contents)
     return form
+
+
+def node_pids(campus):
+    return {
+        node["name"]: node["pid"] for node in json.loads(campus.run("status", "-o", "json", expect=None))["nodes"]
+    }
 
 
 def accept(proposer, approver):
@@ -105,25 +138,32 @@ def accept(proposer, approver):
 
 
 @pytest.mark.ci
-def test_overlapping_statements_credit_each_transfer_once_and_staff_assign_the_rest(campus, operators):
+def test_overlapping_statements_credit_each_transfer_once_and_staff_assign_the_rest(campus, operators, bank):
     (olga, omar), before = operators, balances(campus)
-    monday = [top_up("m1", "20.00", 2), top_up("m1", "20.00", 2), transfer("lunch money", "7.00", 2)]
-    ignored = [top_up("m3", "5.00", 2, direction="DBIT"), top_up("m3", "6.00", 2, status="PDNG")]
-    form = preview(olga, camt.file_of(*monday, *ignored))
+    monday = [
+        bank.top_up("m1", "20.00", 2),
+        bank.top_up("m1", "20.00", 2),
+        bank.transfer("lunch money", "7.00", 2),
+    ]
+    ignored = [bank.top_up("m3", "-5.00", 2), bank.top_up("m3", "6.00", 2).replace("BOOK", "PDNG")]
+    form = preview(olga, bank.file(*monday, *ignored))
     expect(form.locator("summary")).to_contain_text(["€40.00 in 2", "€7.00 in 1", "2"])
+    form.locator("#earlier-cash summary").click()
+    form.get_by_label("Cash paid in earlier").fill("123.45")
     look_at(olga, "statement-preview")
     button(olga, "Import the statement").click()
     expect(olga.get_by_text("Waiting for a second operator")).to_be_visible()
     assert not gains(campus, before)
-    own_copy = preview(omar, camt.file_of(*monday, *ignored)).locator("#fingerprint").inner_text()
+    own_copy = preview(omar, bank.file(*monday, *ignored)).locator("#fingerprint").inner_text()
     accept(olga, omar)
     expect(omar.locator(".facts")).to_contain_text(own_copy)
+    expect(omar.locator(".facts")).to_contain_text("€123.45")
     look_at(omar, "statement-proposal")
     assert gains(campus, before) == {"m1": 4000}
 
     # The daily job gets a later export, in another version of the format.
     (path := campus.folder / "week.xml").write_bytes(
-        camt.file_of(*monday, top_up("m2", "30.00", 3), name="camt.053.001.04")
+        bank.file(*monday, *ignored, bank.top_up("m2", "30.00", 3), name="camt.053.001.04")
     )
     report = json.loads(campus.run("account", "deposit-statement", path, "--yes", "-o", "json", expect=3))
     assert [len(report[name]) for name in ("credited", "credited_earlier", "unmatched")] == [1, 2, 1]
@@ -147,11 +187,11 @@ def test_overlapping_statements_credit_each_transfer_once_and_staff_assign_the_r
 
 
 @pytest.mark.ci
-def test_a_second_upload_credits_what_was_declined_and_lists_a_return(campus, operators):
+def test_a_second_upload_credits_what_was_declined_and_lists_a_return(campus, operators, bank):
     (olga, omar), before, path = operators, balances(campus), campus.folder / "declined.xml"
     member = next(name for name in reversed(MEMBERS) if reference_of(f"{name}@UNI")[4] == "0")
     reference = reference_of(f"{member}@UNI")
-    path.write_bytes(camt.file_of(transfer(reference[:4] + reference[5:], "50.00", 25)))
+    path.write_bytes(bank.file(credit := bank.transfer(reference[:4] + reference[5:], "50.00", 1)))
     campus.run("account", "freeze", f"{member}@UNI", "--reason", "a test")
     campus.run("account", "deposit-statement", path, "--yes", expect=3)
     campus.run("account", "unfreeze", f"{member}@UNI", "--reason", "a test")
@@ -163,28 +203,83 @@ def test_a_second_upload_credits_what_was_declined_and_lists_a_return(campus, op
     expect(omar.locator("main")).to_contain_text(notice)
     campus.run("account", "deposit-statement", path, "--yes")
 
-    returned = camt.detail(reference, camt.tag("RtrInf/Rsn/Cd", "FOCR"))
-    path.write_bytes(
-        camt.file_of(camt.entry(returned, amount="50.00", direction="DBIT", day="<Dt>2026-03-26</Dt>"))
-    )
+    returned = bank.transfer(reference, "-50.00", 2, camt.tag("RtrInf/Rsn/Cd", "FOCR"))
+    path.write_bytes(bank.file(returned, after=[credit]))
     report = json.loads(campus.run("account", "deposit-statement", path, "--yes", "-o", "json", expect=3))
     assert [row["account"] for row in report["to_dismiss"]] == [f"{member}@UNI"]
     assert gains(campus, before) == {member: 5000}
 
 
+@pytest.mark.ci
+def test_a_skipped_day_is_refused_until_it_is_corrected_and_a_later_download_fills_it(campus, operators, bank):
+    (olga, omar), before = operators, balances(campus)
+    days = [bank.top_up("m8", "8.00", 1), bank.top_up("m9", "9.00", 2), bank.transfer("cash", "300.00", 3)]
+    first, skipped, third = (bank.file(day, after=days[:n], name=camt.REPORT) for n, day in enumerate(days))
+    (path := campus.folder / "days.zip").write_bytes(camt.zip_of({"a.xml": third, "b.xml": first}))
+    refusal = json.loads(campus.run("account", "deposit-statement", path, "-y", "-o", "json", expect=1))["refusal"]
+    assert (refusal["code"], refusal["difference_minor"]) == ("does_not_continue", 900)
+    form = preview(olga, third, first)
+    expect(form.locator("#refusal")).to_contain_text("€9.00")
+    expect(form.get_by_role("button", name="Import")).to_have_count(0)
+    look_at(olga, "statement-refusal")
+    assert not gains(campus, before)
+
+    form.locator("#correction summary").click()
+    form.get_by_label("Reason").fill("The bank has lost a day")
+    button(olga, "Check the correction").click()
+    expect(button(olga, "Import with the correction")).to_be_visible()
+    look_at(olga, "statement-correction")
+    button(olga, "Import with the correction").click()
+    accept(olga, omar)
+    expect(omar.locator(".facts")).to_contain_text("The bank has lost a day")
+    assert gains(campus, before) == {"m8": 800}
+
+    olga.goto("/top-ups")
+    expect(olga.locator(".imported")).to_contain_text(bank.day(3))
+    olga.locator("#unmatched tr", has_text="€300.00").get_by_role("link").click()
+    transfer_url = olga.url
+    for answer in "Our own money, or interest", "Cash that we paid in":
+        olga.get_by_label("What was this money?").select_option(label=answer)
+        look_at(olga, "transfer-dismissal")
+        confirm(olga, "the treasurer says so")
+        accept(olga, omar)
+        olga.goto(transfer_url)
+        expect(olga.locator("#disposition")).to_have_text(answer)
+
+    (late := campus.folder / "late.xml").write_bytes(skipped)
+    report = json.loads(campus.run("account", "deposit-statement", late, path, "-y", "-o", "json", expect=None))
+    assert [row["account"] for row in report["credited"] + report["unmatched"]] == ["m9@UNI"]
+
+
+def test_the_command_imports_a_statement_that_does_not_add_up_only_with_its_difference(campus, bank):
+    before, path = balances(campus), campus.folder / "trimmed.xml"
+    path.write_bytes(bank.file(bank.top_up("m10", "10.00", 1), closing=bank.opening + Decimal("5.10")))
+    command = "account", "deposit-statement", path, "--yes"
+    campus.run(*command, "--dry-run", expect=1)
+    campus.run(*command, "--correct", "-4.90", expect=2)
+    campus.run(*command, "--correct", "4.90", "--reason", "a fee", expect=1)
+    assert not gains(campus, before)
+    for _ in range(2):
+        campus.run(*command, "--correct", "-4.90", "--reason", "a fee", "--earlier-cash", "7")
+    assert gains(campus, before) == {"m10": 1000}
+    assert RealBank(campus).opening == bank.opening + Decimal("5.10")
+
+
 def test_a_bad_file_is_explained_and_a_file_that_was_swapped_after_its_preview_is_previewed_again(
-    campus, operators
+    campus, operators, bank
 ):
-    olga, entry = operators[0], top_up("m5", "1.00", 5)
+    olga, entry = operators[0], bank.top_up("m5", "1.00", 5)
     other_account = camt.document(camt.statement(entry, account=camt.tag("IBAN", "NL91ABNA0417164300")))
-    hostile = camt.file_of(entry, prolog='<!DOCTYPE x [<!ENTITY e SYSTEM "file:///etc/passwd">]>')
-    in_utf7 = camt.file_of(entry, prolog='<?xml version="1.0" encoding="UTF-7"?>')
-    for content in other_account, hostile, in_utf7, camt.file_of(entry)[:-9]:
+    hostile = bank.file(entry, prolog='<!DOCTYPE x [<!ENTITY e SYSTEM "file:///etc/passwd">]>')
+    in_utf7 = bank.file(entry, prolog='<?xml version="1.0" encoding="UTF-7"?>')
+    one_bad = camt.zip_of({"good.xml": bank.file(entry), "bad.xml": bank.file(entry)[:-9]})
+    for content in other_account, hostile, in_utf7, one_bad:
         expect(preview(olga, content).locator(".notice.red")).to_be_visible()
         expect(button(olga, "Import the statement")).to_have_count(0)
-    form = preview(olga, camt.file_of(entry))
+    expect(preview(olga, bank.file(last=bank.day(1))).get_by_role("button", name="Import")).to_be_visible()
+    form = preview(olga, bank.file(entry))
     expect(form).to_contain_text("€1.00 in 1")
-    swapped = {"name": "upload", "mimeType": "text/xml", "buffer": camt.file_of(top_up("m5", "900.00", 5))}
+    swapped = {"name": "upload", "mimeType": "text/xml", "buffer": bank.file(bank.top_up("m5", "900.00", 5))}
     form.locator("[type=file]").set_input_files(swapped)
     button(olga, "Import the statement").click()
     expect(form).to_contain_text("€900.00 in 1")
@@ -209,18 +304,19 @@ def test_a_list_that_the_page_has_deposited_is_complete_for_the_command_too(camp
     assert gains(campus, before) == {"m6": 1250, "m7": 300}
 
 
-def test_a_statement_of_2000_entries_is_finished_after_the_gateway_is_killed_during_it(campus, operators):
+def test_a_statement_of_2000_entries_is_finished_after_the_gateway_is_killed_during_it(campus, operators, bank):
     (olga, omar), before = operators, balances(campus)
-    content = camt.file_of(*(top_up(member, "1.00", 10 + day % 10) for member in MEMBERS for day in range(100)))
+    content = bank.file(*(bank.top_up(member, "1.00", 1 + day // 10) for day in range(100) for member in MEMBERS))
     expect(preview(olga, content)).to_contain_text("€2,000.00 in 2,000")
     button(olga, "Import the statement").click()
     omar.goto(link := olga.get_by_role("link", name="View the proposal").get_attribute("href"))
-    nodes = json.loads(campus.run("status", "-o", "json", expect=None))["nodes"]
-    pids = {node["name"]: node["pid"] for node in nodes}
+    pids = node_pids(campus)
     os.kill(pids["UNI"], signal.SIGSTOP)  # so that the import cannot end before the kill
     try:
         button(omar, "Accept").click()
-        wait_until(lambda: olga.goto("/top-ups") and olga.locator("#unmatched a").count() > 1, "the records")
+        wait_until(
+            lambda: olga.goto("/top-ups") and bank.day(10) in olga.locator(".imported").inner_text(), "the records"
+        )
         os.kill(pids["gateway"], signal.SIGKILL)
     finally:
         os.kill(pids["UNI"], signal.SIGCONT)
@@ -232,4 +328,22 @@ def test_a_statement_of_2000_entries_is_finished_after_the_gateway_is_killed_dur
     omar.get_by_role("button", name="Finish").click()
     expect(omar.get_by_text("The change has taken effect")).to_be_visible(timeout=120_000)
     assert gains(campus, before) == dict.fromkeys(MEMBERS, 10_000)
+    assert "all records agree" in campus.run("audit")
+
+
+@pytest.mark.parametrize("node", ["UNI", "gateway"])
+def test_a_daily_job_that_is_repeated_after_a_kill_credits_each_transfer_once(campus, bank, node):
+    before, path, pid = balances(campus), campus.folder / "month.zip", node_pids(campus)[node]
+    days = [[bank.top_up(member, "1.00", day) for member in MEMBERS * 10] for day in range(1, 11)]
+    files = {f"{9 - n}.xml": bank.file(*day, after=map("".join, days[:n])) for n, day in enumerate(days)}
+    path.write_bytes(camt.zip_of(files))
+    command = "account", "deposit-statement", str(path), "--yes"
+    with ThreadPoolExecutor(1) as thread:
+        job = thread.submit(call, campus.folder, *command)
+        wait_until(lambda: RealBank(campus).start > bank.start, "the entries are recorded")
+        os.kill(pid, signal.SIGKILL)
+        assert not job.done()
+    wait_until(lambda: call(campus.folder, *command).returncode == 0, "the job succeeds")
+    assert gains(campus, before) == dict.fromkeys(MEMBERS, 10_000)
+    assert RealBank(campus).opening == bank.opening + 2000
     assert "all records agree" in campus.run("audit")

@@ -46,14 +46,12 @@ def campus(tmp_path_factory):
         call(folder, "down")
 
 
-def upload(campus, *amounts):
-    """Import a statement with a transfer from Anna for each amount, on a day of its own."""
-    text = camt.detail(reference_of("anna@UNI"))
-    entries = [
-        camt.entry(text, amount=f"{euros}.00", day=f"<Dt>2026-03-0{euros % 7 + 1}</Dt>") for euros in amounts
-    ]
+def upload(campus, *amounts, expect=0):
+    """Import the account's whole history, which has a transfer from Anna for each amount, one a day."""
+    text = reference_of("anna@UNI")
+    entries = [camt.booking(f"2026-03-0{day}", str(euros), text) for day, euros in enumerate(amounts, 1)]
     (path := campus.folder / "statement.xml").write_bytes(camt.file_of(*entries))
-    campus.run("account", "deposit-statement", path, "--yes", expect=None)
+    campus.run("account", "deposit-statement", path, "--yes", expect=expect)
 
 
 def balance_minor(campus):
@@ -72,9 +70,9 @@ def test_going_back_forgets_a_thiefs_transfers_and_leaves_the_start_to_the_admin
     upload(campus, 21)
     moment_s = int(time.time()) + 1
     wait_until(lambda: time.time() > moment_s, "the moment has passed")
-    upload(campus, 400)
+    upload(campus, 21, 400)
     campus.run("account", "freeze", "anna@UNI", "--reason", "so that the next transfer is not credited")
-    upload(campus, 300)
+    upload(campus, 21, 400, 300, expect=3)
     [real] = call_as_operator(campus, "ListUnmatchedTransfers").transfers
     call_as_operator(campus, "ResolveTransfer", id=real.id, reason="mischief", actor="thief")
     campus.run("account", "unfreeze", "anna@UNI", "--reason", "done")

@@ -1,23 +1,29 @@
 """`cluster account deposit-statement`."""
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from interbank.money import format_money
+from interbank.money import format_amount, format_money, parse_amount
 from orchestrator.cli.money.funding_files import ask
 from orchestrator.cli.options import by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import Progress, print_result
-from orchestrator.output.errors import DECLINED, OK
+from orchestrator.output.errors import DECLINED, FAILED, OK
 
 if TYPE_CHECKING:
-    from interbank.v1.bank_statement_pb2 import BankTransfer, ImportStatementRequest
+    from interbank.v1.bank_statement_pb2 import (
+        BankTransfer,
+        ImportStatementRequest,
+        PreviewStatementRequest,
+        PreviewStatementResponse,
+        StatementRefusal,
+    )
     from nodes.bank_statements.transfers import Transfers
     from orchestrator.admin.client import AdminClient
 
@@ -25,72 +31,147 @@ _PROGRESS_INTERVAL_S = 2.0
 
 
 @click.command("deposit-statement")
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("files", nargs=-1, required=True, type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.option(
+    "--correct",
+    metavar="AMOUNT",
+    help="Import a refused statement, and record this difference, which the refusal names. Requires --reason.",
+)
+@click.option("--reason", help="The reason for the correction. It is recorded permanently.")
+@click.option(
+    "--earlier-cash",
+    metavar="AMOUNT",
+    help="How much of the cash desks' cash was paid into the account before its first imported statement.",
+)
 @click.option("--dry-run", is_flag=True, help="Show what would be credited, but move no money.")
 @click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 @by_option
 @output_option
 @folder_option
 def deposit_statement(
-    *, file: Path, dry_run: bool, yes: bool, actor: str, output: str, folder: ClusterFolder
+    *,
+    files: tuple[Path, ...],
+    correct: str | None,
+    reason: str | None,
+    earlier_cash: str | None,
+    dry_run: bool,
+    yes: bool,
+    actor: str,
+    output: str,
+    folder: ClusterFolder,
 ) -> None:
-    """Credit the members' top-ups on a bank statement.
+    """Import bank statements, and credit the members' top-ups.
 
-    FILE is a camt.053 statement of the real account whose IBAN a bank has in cluster.yaml. Each transfer is
-    credited once, so statements may overlap, and you can repeat the command after an interruption, or after
-    removing the cause of a decline. Staff resolve the unmatched transfers in the console, under Top-ups.
+    FILES are camt.053 or camt.052 files, or ZIP files of them, for the real account whose IBAN a bank has in
+    cluster.yaml. They must lead from the recorded balance to their closing balance. Each transfer is credited
+    once, so statements may overlap, and you can repeat the command after an interruption, or after removing the
+    cause of a decline. Staff resolve the unmatched transfers in the console, under Top-ups.
 
-    The exit code is 3 if the statement has a transfer that staff must still resolve, or if it lacks a credit that
-    an earlier statement had for the same dates. Otherwise it is 0.
+    The exit code is 1 if a file is unreadable or the statement is refused, and nothing is imported then. It is 3
+    if the statement has a transfer that staff must still resolve, or lacks an entry that an earlier statement had
+    for the same dates. Otherwise it is 0, even if nothing was new.
 
     \b
     Examples:
-      cluster account deposit-statement statement.xml --yes
+      cluster account deposit-statement statements.zip --yes
+      cluster account deposit-statement may.xml --correct=-4.90 --reason "The bank omits its fee"
     """
-    from nodes.bank_statements.camt import read_bank_statement
-    from nodes.bank_statements.transfers import describe_retries, group_transfers, request_import
+    from nodes.bank_statements.transfers import group_transfers, request_import
     from orchestrator.admin.client import connect_gateway
     from orchestrator.admin.registry.users import confirm
     from orchestrator.config.cluster_yaml import load_config
 
     config = load_config(folder.config)
-    try:
-        statement = read_bank_statement(file.read_bytes())
-    except ValueError as error:
-        raise click.ClickException(f"{file}: {error}") from None
+    earlier_cash_minor = _parse(earlier_cash, parse_amount, config.currency, "--earlier-cash")
+    query = _read_query(files, correct, reason, config.currency)
     with connect_gateway(config) as gateway:
-        preview = confirm(lambda: gateway.preview_statement(statement))
+        preview = confirm(lambda: gateway.preview_statement(query))
         before = after = group_transfers(preview.transfers)
         for transfer in preview.missing:
             click.echo(
-                f"WARNING: an earlier statement had a credit that this one lacks: {_describe(transfer)}", err=True
+                f"WARNING: an earlier statement had an entry that this one lacks: {_describe(transfer)}", err=True
             )
-        click.echo(f"credited earlier: {_total(before.credited, config.currency)}", err=True)
-        click.echo(f"to credit: {_total(before.due, config.currency)}", err=True)
-        if before.retried_minor:
-            click.echo(describe_retries(before.retried_minor, config.currency), err=True)
-        if before.has_news and not dry_run:
+        if preview.HasField("refusal"):
+            _refuse(preview.refusal, output, config.currency)
+        _show_preview(preview, before, config.currency)
+        if (preview.has_news or before.due or earlier_cash_minor is not None) and not dry_run:
             if not yes:
                 ask("Import the statement?")
-            request = request_import(statement, preview.transfers)
+            request = request_import(query.statement, preview.transfers, query.correction if correct else None)
             request.actor = actor
-            after = _import(gateway, request, len(before.due))
-    earlier = {transfer.id for transfer in before.credited}
-    credited = [transfer for transfer in after.credited if transfer.id not in earlier]
-    lines = [_describe(transfer) for transfer in (*after.due, *after.ignored, *after.to_dismiss, *after.unmatched)]
-    lines.append(f"unmatched: {_total(after.unmatched, config.currency)}")
-    lines.append(f"credited: {_total(credited, config.currency)}" if credited else "no money was moved")
-    groups = {
-        **after._asdict(),
-        "credited": credited,
-        "credited_earlier": before.credited,
-        "missing": preview.missing,
-    }
-    print_result(output, "\n".join(lines), **{name: list(map(_to_json, rows)) for name, rows in groups.items()})
+            if earlier_cash_minor is not None:
+                request.earlier_cash_minor = earlier_cash_minor
+            after = _import(gateway, request, query, len(before.due))
+    _report(before, after, preview.missing, output, config.currency)
     sys.exit(DECLINED if (after.unmatched or after.to_dismiss or preview.missing) and not dry_run else OK)
 
 
-def _import(gateway: "AdminClient", request: "ImportStatementRequest", count: int) -> "Transfers":
+def _parse(text: str | None, parse: Callable[[str, str], int], currency: str, option: str) -> int | None:
+    try:
+        return None if text is None else parse(text, currency)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint=option) from None
+
+
+def _read_query(
+    files: Iterable[Path], correct: str | None, reason: str | None, currency: str
+) -> "PreviewStatementRequest":
+    from interbank.v1.bank_statement_pb2 import PreviewStatementRequest, StatementCorrection
+    from nodes.bank_statements.transfers import parse_difference
+    from nodes.bank_statements.upload import read_upload
+
+    if (correct is None) != (reason is None):
+        raise click.UsageError("pass --correct and --reason together")
+    difference_minor = _parse(correct, parse_difference, currency, "--correct")
+    correction = StatementCorrection(difference_minor=difference_minor, reason=reason) if correct else None
+    try:
+        statement = read_upload((str(file), file.read_bytes()) for file in files)
+    except ValueError as error:
+        raise click.ClickException(f"nothing was imported: {error}") from None
+    return PreviewStatementRequest(statement=statement, correction=correction)
+
+
+def _refuse(refusal: "StatementRefusal", output: str, currency: str) -> NoReturn:
+    from interbank.v1.bank_statement_pb2 import StatementRefusalCode
+
+    lines = [f"Error: nothing was imported: {refusal.message}"]
+    if refusal.is_correctable:
+        amount = format_amount(refusal.difference_minor, currency).replace(",", "")
+        lines.append(f"If the bank has no better file, repeat the command with --correct={amount} --reason TEXT.")
+    click.echo("\n".join(lines), err=True)
+    if output == "json":
+        code = StatementRefusalCode.Name(refusal.code).removeprefix("STATEMENT_REFUSAL_CODE_").lower()
+        fields = {name: getattr(refusal, name) for name in ("message", "difference_minor", "is_correctable")}
+        print_result(output, "", refusal={"code": code, **fields})
+    sys.exit(FAILED)
+
+
+def _show_preview(preview: "PreviewStatementResponse", groups: "Transfers", currency: str) -> None:
+    from nodes.bank_statements.transfers import describe_retries
+
+    if preview.starts_account:
+        click.echo("this import starts the account, so earlier days cannot be imported afterwards", err=True)
+    click.echo(f"credited earlier: {_total(groups.credited, currency)}", err=True)
+    click.echo(f"to credit: {_total(groups.due, currency)}", err=True)
+    if groups.retried_minor:
+        click.echo(describe_retries(groups.retried_minor, currency), err=True)
+
+
+def _report(
+    before: "Transfers", after: "Transfers", missing: Iterable["BankTransfer"], output: str, currency: str
+) -> None:
+    earlier = {transfer.id for transfer in before.credited}
+    credited = [transfer for transfer in after.credited if transfer.id not in earlier]
+    lines = [_describe(transfer) for transfer in (*after.due, *after.ignored, *after.to_dismiss, *after.unmatched)]
+    lines.append(f"unmatched: {_total(after.unmatched, currency)}")
+    lines.append(f"credited: {_total(credited, currency)}" if credited else "no money was moved")
+    groups = {**after._asdict(), "credited": credited, "credited_earlier": before.credited, "missing": missing}
+    print_result(output, "\n".join(lines), **{name: list(map(_to_json, rows)) for name, rows in groups.items()})
+
+
+def _import(
+    gateway: "AdminClient", request: "ImportStatementRequest", query: "PreviewStatementRequest", count: int
+) -> "Transfers":
     """Import a statement, and show meanwhile how many of the ``count`` transfers that were due are done."""
     from interbank import ClientError
     from nodes.bank_statements.transfers import group_transfers
@@ -101,7 +182,7 @@ def _import(gateway: "AdminClient", request: "ImportStatementRequest", count: in
         call = thread.submit(confirm, lambda: gateway.import_statement(request))
         while wait([call], _PROGRESS_INTERVAL_S).not_done:
             with suppress(ClientError):  # The import reports the error if it lasts.
-                done = count - len(group_transfers(gateway.preview_statement(request.statement).transfers).due)
+                done = count - len(group_transfers(gateway.preview_statement(query).transfers).due)
                 progress.update(f"{done:,} of {count:,} transfers are done", done)
     return group_transfers(call.result().transfers)
 

@@ -1,4 +1,4 @@
-"""The Top-ups screen, on which an operator uploads a bank statement or a CSV file, and resolves transfers.
+"""The Top-ups screen, on which an operator uploads bank statements or a CSV file, and resolves transfers.
 
 The console stores no upload. The browser sends the file once for the preview, and again to confirm it, together
 with the digest of the request that the preview showed. If the file or the records have changed in between, the
@@ -6,7 +6,7 @@ operator gets a new preview instead. After an interruption, that preview shows w
 """
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from hashlib import sha256
 from typing import Annotated
 
@@ -16,12 +16,14 @@ from starlette.datastructures import FormData, UploadFile
 
 from interbank import ClientError, InvalidArgument, NotFound, PermissionDenied, Unauthenticated
 from interbank.deadlines import deadlines
+from interbank.money import parse_amount
 from interbank.names import payment_id_from_key
 from interbank.v1 import admin_pb2, funding_pb2
 from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, TransactionKind
 from nodes.bank_statements import transfers as bank_transfers
-from nodes.bank_statements.camt import read_bank_statement
+from nodes.bank_statements.archives import File
+from nodes.bank_statements.upload import read_upload
 from nodes.core.models import Kind
 from nodes.http_server.problems import to_problem
 from nodes.spreadsheets.funding_file import read_funding_file
@@ -35,6 +37,7 @@ _WORDS = {
     "describe_state": bank_transfers.describe_state,
     "describe_retries": bank_transfers.describe_retries,
     "count_and_total": bank_transfers.count_and_total,
+    "dispositions": bank_transfers.DISPOSITIONS,
 }
 
 _Id = Annotated[str, Path(pattern="^[0-9a-f]{1,32}$")]
@@ -55,7 +58,7 @@ async def show_top_ups(
 # These two routes declare no fields, because FastAPI would read the body before `current_session` allows its size.
 @router.post("/statement", dependencies=[requires_role_for("BankStatementService/ImportStatement")])
 async def upload_statement(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
-    """Preview a camt.053 statement, or import it if the operator has confirmed that preview."""
+    """Preview bank statements, or import them if the operator has confirmed that preview."""
     return await _answer(request, _import_statement(request, console, session))
 
 
@@ -76,10 +79,17 @@ async def _answer(request: Request, response: Awaitable[Response]) -> Response:
         return page(request, "top_ups_answer.html.j2", problem.status, problem=problem)
 
 
-async def _read_upload(form: FormData) -> bytes:
-    if not isinstance(upload := form.get("file"), UploadFile):
+async def _read_files(form: FormData) -> list[File]:
+    if not (uploads := [upload for upload in form.getlist("file") if isinstance(upload, UploadFile)]):
         raise InvalidArgument("choose a file")
-    return await upload.read()
+    return [(upload.filename or "the file", await upload.read()) for upload in uploads]
+
+
+def _read_amount(form: FormData, field: str, parse: Callable[[str, str], int], currency: str) -> int:
+    try:
+        return parse(str(form.get(field, "")), currency)
+    except ValueError as error:
+        raise InvalidArgument(f"check the {field.replace('_', ' ')}: {error}") from None
 
 
 def _digest(order: Message) -> str:
@@ -87,24 +97,33 @@ def _digest(order: Message) -> str:
 
 
 async def _import_statement(request: Request, console: Console, session: Session) -> Response:
-    form, timeout_s = await request.form(), deadlines.slow_call_s
+    form, timeout_s, currency = await request.form(), deadlines.slow_call_s, console.config.currency
     try:
-        statement = await asyncio.to_thread(read_bank_statement, await _read_upload(form))
+        statement = await asyncio.to_thread(read_upload, await _read_files(form))
     except ValueError as error:
-        raise InvalidArgument(str(error)) from None
-    query = pb.PreviewStatementRequest(statement=statement)
+        raise InvalidArgument(f"nothing was imported: {error}") from None
+    fingerprint, correction = bank_transfers.fingerprint(statement), None
+    # The fields of a correction are still in the form when the operator chooses other files.
+    if form.get("corrected") == fingerprint and (reason := str(form.get("reason", "")).strip()):
+        difference_minor = _read_amount(form, "difference", bank_transfers.parse_difference, currency)
+        correction = pb.StatementCorrection(difference_minor=difference_minor, reason=reason)
+    query = pb.PreviewStatementRequest(statement=statement, correction=correction)
     preview = await session.call(
         console, lambda gateway: gateway.bank_statements.PreviewStatement, query, timeout_s
     )
-    order, transfers = bank_transfers.request_import(statement, preview.transfers), preview.transfers
-    if is_done := form.get("previewed") == _digest(order):
+    order, transfers = bank_transfers.request_import(statement, preview.transfers, correction), preview.transfers
+    digest, refusal = _digest(order), preview.refusal if preview.HasField("refusal") else None
+    if is_done := form.get("previewed") == digest and not refusal:
+        if preview.starts_account and form.get("earlier_cash"):
+            order.earlier_cash_minor = _read_amount(form, "earlier_cash", parse_amount, currency)
         done = await session.call(
             console, lambda gateway: gateway.bank_statements.ImportStatement, order, timeout_s
         )
         transfers = done.transfers
-    context = {"statement": statement, "groups": bank_transfers.group_transfers(transfers), "is_done": is_done}
-    context |= {"digest": _digest(order), "is_outdated": "previewed" in form and not is_done}
-    context |= {"missing": preview.missing, "fingerprint": bank_transfers.fingerprint(statement)}
+    context = {"statement": statement, "closing": bank_transfers.closing_part(statement), "preview": preview}
+    context |= {"groups": bank_transfers.group_transfers(transfers), "fingerprint": fingerprint}
+    context |= {"refusal": refusal, "correction": correction, "wants_correction": "corrects" in form}
+    context |= {"is_done": is_done, "digest": digest, "is_outdated": "previewed" in form and not is_done}
     return page(request, "top_ups_statement.html.j2", 200, **context, **_WORDS)
 
 
@@ -114,7 +133,7 @@ async def _run_batch(request: Request, console: Console, session: Session) -> Re
     name, reason = (str(form.get(field, "")).strip() for field in ("name", "reason"))
     if not name:
         raise InvalidArgument("give the list a name")
-    content, currency = await _read_upload(form), console.config.currency
+    (_, content), currency = (await _read_files(form))[0], console.config.currency
     # Excel saves in this encoding unless it is told to use UTF-8, and the preview would reveal a wrong guess.
     file = await asyncio.to_thread(read_funding_file, content, kind, currency, reason, encoding="windows-1252")
     if file.errors:
@@ -178,13 +197,15 @@ async def resolve_transfer(  # noqa: PLR0913, PLR0917 - the fields of the form
     account: Annotated[str, Form()] = "",
     reason: Annotated[str, Form()] = "",
     despite_reversal: Annotated[bool, Form()] = False,
+    disposition: Annotated[int, Form(ge=0, le=max(bank_transfers.DISPOSITIONS))] = 0,
 ) -> Response:
-    """Credit a transfer to ``account``, or dismiss it if no account is given. It is safe to repeat."""
+    """Credit a transfer to ``account``, or dismiss it as ``disposition`` says. It is safe to repeat."""
 
     async def resolve() -> Response:
         order = pb.ResolveTransferRequest(
             id=transfer_id, account=account, reason=reason, despite_reversal=despite_reversal
         )
+        order.disposition = pb.TransferDisposition.ValueType(disposition)
         await session.call(
             console, lambda gateway: gateway.bank_statements.ResolveTransfer, order, deadlines.slow_call_s
         )

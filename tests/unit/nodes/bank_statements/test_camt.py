@@ -1,23 +1,24 @@
-"""A camt.053 file yields exactly the transfers that the bank booked, or an error."""
+"""A camt.053 or camt.052 file yields exactly the transfers and balances that the bank booked, or an error."""
 
-import os
 import tracemalloc
-from decimal import Decimal
-from pathlib import Path
 
 import pytest
-from lxml import etree
 
-from interbank.v1.bank_statement_pb2 import BankStatementEntry
-from nodes.bank_statements.camt import FILE_BYTES_MAX, read_bank_statement
+from interbank.v1.bank_statement_pb2 import BankStatement, BankStatementEntry
+from nodes.bank_statements.camt import FILE_BYTES_MAX
 from nodes.bank_statements.transfers import fingerprint
+from nodes.bank_statements.upload import read_upload
 from nodes.core.closed_loop.top_up import find_references, reference_of
-from tests.support.camt import IBAN, detail, document, entry, file_of, money, statement, tag
+from tests.support.camt import REPORT, balance, detail, document, entry, file_of, money, statement, tag
 
 OTHER_IBAN = "NL91ABNA0417164300"
 ANNA, BEN = reference_of("anna@UNI"), reference_of("ben@UNI")
 
 RETURNED = tag("RtrInf/Rsn/Cd", "AC04")
+
+
+def read_bank_statement(data: bytes) -> BankStatement:
+    return read_upload([("statement.xml", data)])
 
 
 def read(*entries: str, **options: str) -> list[BankStatementEntry]:
@@ -139,34 +140,43 @@ def test_exchanging_the_mark_of_a_returned_payout_changes_the_fingerprint():
     assert fingerprint(returned) != original
 
 
-def test_the_statements_of_one_account_are_joined_without_their_overlap():
-    def closing(day: str, amount: str, direction: str) -> str:
-        return tag("Bal", tag("Tp/CdOrPrtry/Cd", "CLBD") + money(amount, direction) + tag("Dt/Dt", day))
+@pytest.mark.parametrize("name", [REPORT, "camt.052.001.08"])
+def test_a_report_yields_the_same_as_a_statement(name):
+    entries = entry(detail(ANNA)), entry(direction="DBIT", amount="40"), entry(status="PDNG")
+    assert read_bank_statement(file_of(*entries, name=name)) == read_bank_statement(file_of(*entries))
 
-    anna, ben = entry(detail(ANNA)), entry(detail(BEN))
-    ours = read_bank_statement(
-        document(
-            statement(closing("2026-03-03", "7", "DBIT"), anna, anna),
-            statement(closing("2026-03-02", "9", "CRDT"), anna, ben),
-        )
+
+@pytest.mark.parametrize(
+    ("balances", "expected"),
+    [
+        ("OPBD 1 2, CLBD -3 2, CLAV 9 2, FWAV 9 3", (100, "02", -300, "02")),
+        ("CLBD 3 4, PRCD 1 1", (100, "02", 300, "04")),
+        ("PRCD 1 2, CLBD 3 2", (100, "02", 300, "02")),
+        ("PRCD 9 1, OPBD 1 1, CLBD 3 2", (100, "01", 300, "02")),
+        ("OPBD 1 2, ITBD 3 2", (100, "02", 300, "02")),
+        ("ITBD 3 2, ITBD 1 2", (300, "02", 100, "02")),
+        ("CLBD 3 2, ITBD 1 2", (100, "02", 300, "02")),
+        ("CLBD 1 1, ITBD 3 2", (100, "02", 300, "02")),
+        ("OPBD 1 2, ITBD 9 2, CLBD 3 2, ITBD 9 3", (100, "02", 300, "02")),
+        ("OPBD 1 1, CLBD 9 1, ITBD 3 2", (100, "01", 300, "02")),
+        ("ITBD 0 2", (None, "02", 0, "02")),
+        ("OPBD 0 2, ITAV 9 2", (0, "02", None, "02")),
+        ("CLAV 9 5", (None, "02", None, "02")),
+    ],
+)
+def test_the_booked_balances_around_the_entries_are_chosen(balances, expected):
+    stated = (
+        balance(code, amount, f"2026-03-0{day}") for code, amount, day in map(str.split, balances.split(","))
     )
-    assert [transfer.text for transfer in ours.entries] == [ANNA, ANNA, BEN]
-    assert (ours.iban, ours.closing_balance_minor, ours.closing_date) == (IBAN, -700, "2026-03-03")
-
-
-def test_equal_transfers_on_two_pages_both_count_if_any_reference_tells_them_apart():
-    pages = [statement(entry(detail(ANNA, tag("Refs/EndToEndId", name)))) for name in "AB"]
-    assert len(read_bank_statement(document(*pages)).entries) == 2
-
-
-def test_an_entry_that_two_statements_number_differently_counts_once():
-    blocks = [statement(entry(tag("NtryRef", number), tag("AcctSvcrRef", "B1"), detail(ANNA))) for number in "12"]
-    assert len(read_bank_statement(document(*blocks)).entries) == 1
+    [part] = read_bank_statement(document(statement(*stated, entry()))).parts
+    fields = {field.name: value for field, value in part.ListFields()}
+    opening, closing = fields.get("opening_balance_minor"), fields.get("closing_balance_minor")
+    assert (opening, part.opening_date[-2:], closing, part.closing_date[-2:]) == expected
 
 
 def test_an_account_without_an_iban_or_a_closing_balance_is_read():
     plain = read_bank_statement(document(statement(account=tag("Othr/Id", "12345"))))
-    assert (plain.iban, plain.HasField("closing_balance_minor")) == ("12345", False)
+    assert (plain.iban, plain.parts[0].HasField("closing_balance_minor")) == ("12345", False)
 
 
 def test_a_file_with_several_accounts_is_refused():
@@ -195,10 +205,12 @@ LAUGHS = "".join(f'<!ENTITY e{level + 1} "{f"&e{level};" * 10}">' for level in r
 EXTERNAL = file_of(entry(detail("&e;")), prolog='<!DOCTYPE Document [<!ENTITY e SYSTEM "file:///etc/passwd">]>')
 REFUSED = {
     "empty": (b"", "not well-formed"),
-    "csv": (b"account,amount\n", "not well-formed"),
+    "CSV": (b'"Buchungstag";"Betrag"\r\n', "a CSV file"),
+    "MT940": (b"\r\n:20:STARTUMSE\r\n:25:37040044/0532013000\r\n:60F:C260302EUR0,00", "MT940"),
+    "MT940 in an envelope": (b"{1:F01BANK}{4:\n:20:1\n:25:2\n", "MT940"),
+    "PDF": (b"%PDF-1.7\n\xe2\xe3", "a PDF"),
     "truncated": (file_of(entry())[:-20], "not well-formed"),
     "other XML": (b"<html/>", "not a bank statement"),
-    "report": (file_of(entry(), name="camt.052.001.02"), "a camt.052"),
     "notification": (file_of(entry(), name="camt.054.001.08"), "a camt.054"),
     "payment file": (file_of(entry(), name="pain.001.001.09"), "a pain.001"),
     "no statement": (document(), "no statement"),
@@ -228,6 +240,7 @@ REFUSED = {
     "no direction": (file_of(entry(), entry(direction="")), "entry 2 of statement 1, the direction"),
     "no status": (file_of(entry(status="")), "status"),
     "no date": (file_of(entry(day="")), "booking date"),
+    "undated balance": (document(statement(balance("CLBD", "1", ""))), "date .* is missing"),
     "impossible date": (file_of(entry(day=tag("Dt", "2026-02-30"))), "not a valid date"),
     "unknown currency": (file_of(entry().replace("EUR", "EURO")), "ISO 4217"),
     **{
@@ -257,16 +270,3 @@ def test_a_text_of_very_many_words_needs_little_memory():
 def test_a_huge_file_is_refused():
     with pytest.raises(ValueError, match="too large"):
         read_bank_statement(file_of(entry()).ljust(FILE_BYTES_MAX + 1))
-
-
-@pytest.mark.skipif("SAMPLE_DATA" not in os.environ, reason="needs SAMPLE_DATA, a folder with camt053/*.xml")
-def test_the_transfers_of_real_banks_statements_add_up_to_their_entries():
-    files = sorted(Path(os.environ["SAMPLE_DATA"], "camt053").glob("*.xml"))
-    assert files
-    for file in files:
-        booked = sum(
-            Decimal(found.findtext("{*}Amt")) * (1 if found.findtext("{*}CdtDbtInd") == "CRDT" else -1)
-            for found in etree.fromstring(file.read_bytes().lstrip()).iter("{*}Ntry")
-        )
-        transfers = read_bank_statement(file.read_bytes()).entries
-        assert sum(it.amount_minor * (1 if it.is_credit else -1) for it in transfers) == booked * 100, file.name

@@ -1,0 +1,161 @@
+"""Whatever files a bank offers become one statement, and a hostile or mixed upload becomes an error."""
+
+import struct
+import tracemalloc
+import zipfile
+from itertools import permutations
+
+import pytest
+
+from nodes.bank_statements.camt import FILE_BYTES_MAX, PARTS_MAX
+from nodes.bank_statements.transfers import fingerprint, parse_difference
+from nodes.bank_statements.upload import read_upload
+from tests.support.camt import REPORT, balance, balanced, booking, document, file_of, statement, tag, zip_of
+
+MON, TUE, WED = "2026-03-02", "2026-03-03", "2026-03-04"
+ANNA, FEE, BEN = booking(MON, "20", "anna"), booking(MON, "-5", "fee"), booking(WED, "30", "ben")
+MONDAY, TUESDAY = file_of(ANNA, FEE, opening="10"), file_of(opening="25", last=TUE)
+WEDNESDAY, WEEK = file_of(BEN, opening="25"), file_of(ANNA, FEE, BEN, opening="10")
+
+
+def read(*files: bytes):
+    return read_upload((f"file{number}", content) for number, content in enumerate(files))
+
+
+def outline(*files: bytes) -> list[tuple[int, int, int]]:
+    return [
+        (part.opening_balance_minor // 100, part.entry_count, part.closing_balance_minor // 100)
+        for part in read(*files).parts
+    ]
+
+
+def page(number: int, *content: str) -> bytes:
+    return document(statement(tag("Id", "S1"), tag("StmtPgntn/PgNb", str(number)), *content))
+
+
+def interim(opening: str, closing: str, *entries: str) -> bytes:
+    balances = balance("ITBD", opening, MON), balance("ITBD", closing, MON)
+    return document(statement(*balances, *entries), name=REPORT)
+
+
+ORDERS = {
+    "days": ([MONDAY, TUESDAY, WEDNESDAY], [(10, 2, 25), (25, 0, 25), (25, 1, 55)]),
+    "the same file twice": ([MONDAY, WEDNESDAY, MONDAY], [(10, 2, 25), (25, 1, 55)]),
+    "overlap": ([MONDAY, WEEK, WEDNESDAY], [(10, 2, 25), (10, 3, 55), (25, 1, 55)]),
+    "pieces of one day": (
+        [file_of(ANNA, FEE), file_of(booking(MON, "1"), opening="15"), file_of(booking(MON, "-9"), opening="16")],
+        [(0, 2, 15), (15, 1, 16), (16, 1, 7)],
+    ),
+    "a week, and the end of its first day": ([WEEK, file_of(FEE, opening="30")], [(10, 3, 55), (30, 1, 25)]),
+    "numbered pages with equal entries": (
+        [page(1, balance("OPBD", "0", MON), ANNA), page(2, ANNA), page(3, balance("CLBD", "60", MON), ANNA)],
+        [(0, 3, 60)],
+    ),
+    "a missing page": (
+        [page(1, balance("OPBD", "0", MON), ANNA), page(3, balance("CLBD", "60", MON), ANNA)],
+        [(0, 1, 0), (0, 1, 60)],
+    ),
+    "interim balances with equal entries": (
+        [interim("0", "20", ANNA), interim("20", "40", ANNA), interim("40", "35", FEE)],
+        [(0, 3, 35)],
+    ),
+    "interim reports that may overlap": (
+        [interim("0", "0", ANNA, booking(MON, "-20")), interim("0", "-5", ANNA, booking(MON, "-20"), FEE)],
+        [(0, 2, 0), (0, 3, -5)],
+    ),
+}
+
+
+@pytest.mark.parametrize("case", ORDERS)
+def test_the_parts_are_in_the_order_of_time_whatever_the_order_of_the_files(case):
+    files, expected = ORDERS[case]
+    for shuffled in permutations(files):
+        assert outline(*shuffled) == expected
+
+
+def test_zip_files_are_unpacked_without_their_junk():
+    junk = {"march/": b"", "__MACOSX/march/._a.xml": b"\0\5", "march/.DS_Store": b"\0", "Thumbs.db": b"\0"}
+    first, second = zip_of({"march/a.xml": WEDNESDAY, **junk}), zip_of({"z": MONDAY}, zipfile.ZIP_STORED)
+    upload = read(first, TUESDAY, second)
+    assert [part.name for part in upload.parts] == ["file2/z", "file1", "file0/march/a.xml"]
+    assert [entry.text for entry in upload.entries] == ["anna", "fee", "ben"]
+
+
+def test_the_same_days_have_the_same_fingerprint_however_they_are_split():
+    together = document(balanced(BEN, opening="25"), balanced(FEE, ANNA, opening="10"), name=REPORT)
+    uploads = [WEEK], [together], [WEDNESDAY, TUESDAY, MONDAY], [zip_of({"a": WEEK, "b": MONDAY}), WEDNESDAY]
+    assert len({fingerprint(read(*files)) for files in uploads}) == 1
+
+
+def test_a_changed_debit_or_balance_changes_the_fingerprint():
+    files = [
+        WEEK,
+        file_of(ANNA, booking(MON, "-5", "rent"), BEN, opening="10"),
+        file_of(ANNA, ANNA, booking(MON, "-20"), FEE, BEN, opening="10"),
+        file_of(ANNA, ANNA, FEE, BEN, opening="10", closing="55"),
+        file_of(ANNA, FEE, BEN, opening="11", closing="55"),
+        file_of(ANNA, FEE, BEN, opening="10", closing="56"),
+    ]
+    assert len({fingerprint(read(file)) for file in files}) == len(files)
+
+
+def patched(archive: bytes, offset: int, layout: str, value: int) -> bytes:
+    """Change a field of the archive's last directory record."""
+    changed = bytearray(archive)
+    struct.pack_into(layout, changed, archive.rindex(b"PK\1\2") + offset, value)
+    return bytes(changed)
+
+
+def huge() -> bytes:
+    return zip_of({"big.xml": MONDAY.ljust(5 * FILE_BYTES_MAX)})
+
+
+REFUSED = {
+    "one bad file": (lambda: zip_of({"a.xml": MONDAY, "b.xml": WEDNESDAY[:-9]}), "file1/b.xml: .*well-formed"),
+    "a PDF beside": (lambda: zip_of({"a.xml": MONDAY, "b.pdf": b"%PDF-1.4"}), "file1/b.pdf: .*PDF"),
+    "another account": (lambda: zip_of({"b.xml": MONDAY.replace(b"DE89", b"DE90")}), "accounts.*file1/b.xml"),
+    "nested": (lambda: zip_of({"in.zip": zip_of({"a.xml": MONDAY})}), "file1/in.zip: .*another one"),
+    "encrypted": (lambda: patched(zip_of({"a.xml": MONDAY}), 8, "<H", 1), "file1/a.xml: .*encrypted"),
+    "bzip2": (lambda: zip_of({"a.xml": MONDAY}, zipfile.ZIP_BZIP2), "file1/a.xml: .*method"),
+    "truncated": (lambda: zip_of({"a.xml": MONDAY})[:-30], "file1: .*damaged"),
+    "empty": (lambda: zip_of({}), "file1: .*empty"),
+    "workbook": (lambda: zip_of({"[Content_Types].xml": b"<a/>"}), "file1: .*Excel"),
+    "one huge file": (huge, "file1/big.xml: .*too large"),
+    "a false size": (lambda: patched(huge(), 24, "<I", len(MONDAY)), "file1/big.xml: .*damaged"),
+    "large together": (lambda: zip_of({str(n): MONDAY.ljust(9_000_000) for n in range(9)}), "file1/5: .*together"),
+    "many statements": (lambda: zip_of({str(n): MONDAY for n in range(PARTS_MAX)}), "file1/999: .*more than"),
+    "many members": (lambda: zip_of({f"{n}/": b"" for n in range(4 * PARTS_MAX)}), "file1: .*too many"),
+    "a hostile name": (lambda: zip_of({"a" * 5000 + "\x1b[2J": b""}), r"^\.\.\.a{80,99}\\x1b\[2J: "),
+}
+
+
+@pytest.mark.parametrize("case", REFUSED)
+def test_a_bad_zip_file_is_refused_by_name_and_with_little_memory(case):
+    make, message = REFUSED[case]
+    content = make()
+    tracemalloc.start()
+    try:
+        with pytest.raises(ValueError, match=message):
+            read(MONDAY, content)
+        assert tracemalloc.get_traced_memory()[1] < 4 * FILE_BYTES_MAX
+    finally:
+        tracemalloc.stop()
+
+
+def test_damage_to_any_byte_of_a_zip_file_is_refused_or_harmless():
+    archive = zip_of({"a.xml": MONDAY})
+    for position in range(len(archive)):
+        damaged = bytearray(archive)
+        damaged[position] ^= 0xFF
+        try:
+            entries = read(bytes(damaged)).entries
+        except ValueError as error:
+            message = str(error)
+        else:
+            message = "file0" if entries == read(MONDAY).entries else "other entries"
+        assert message.startswith("file0")
+
+
+@pytest.mark.parametrize(("text", "minor"), [("4.90", 490), (" -€1,200", -120_000), ("+0", 0)])
+def test_a_difference_may_have_a_sign(text, minor):
+    assert parse_difference(text, "EUR") == minor
