@@ -123,7 +123,9 @@ def _read_query(
     if (correct is None) != (reason is None):
         raise click.UsageError("pass --correct and --reason together")
     difference_minor = _parse(correct, parse_difference, currency, "--correct")
-    correction = StatementCorrection(difference_minor=difference_minor, reason=reason) if correct else None
+    correction = None
+    if difference_minor is not None and reason is not None:
+        correction = StatementCorrection(difference_minor=difference_minor, reason=reason)
     try:
         statement = read_upload((str(file), file.read_bytes()) for file in files)
     except ValueError as error:

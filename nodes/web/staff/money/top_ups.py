@@ -120,7 +120,8 @@ async def _import_statement(request: Request, console: Console, session: Session
             console, lambda gateway: gateway.bank_statements.ImportStatement, order, timeout_s
         )
         transfers = done.transfers
-    context = {"statement": statement, "closing": bank_transfers.closing_part(statement), "preview": preview}
+    context: dict[str, object] = {"statement": statement, "preview": preview}
+    context |= {"closing": bank_transfers.closing_part(statement)}
     context |= {"groups": bank_transfers.group_transfers(transfers), "fingerprint": fingerprint}
     context |= {"refusal": refusal, "correction": correction, "wants_correction": "corrects" in form}
     context |= {"is_done": is_done, "digest": digest, "is_outdated": "previewed" in form and not is_done}
