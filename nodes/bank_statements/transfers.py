@@ -95,8 +95,9 @@ def fingerprint(statement: BankStatement) -> str:
     because a forger can keep them and replace the members' references.
     """
     entries, counts = iter(statement.entries), Counter[str]()
-    for part in statement.parts:
-        counts |= Counter(_identify(entry) for entry in islice(entries, part.entry_count) if entry.is_booked)
+    # The last count covers any entries that belong to no part.
+    for count in (*(part.entry_count for part in statement.parts), None):
+        counts |= Counter(_identify(entry) for entry in islice(entries, count) if entry.is_booked)
     balances: list[int | None] = [None, None]
     if statement.parts and (first := statement.parts[0]).HasField("opening_balance_minor"):
         balances[0] = first.opening_balance_minor
