@@ -18,6 +18,7 @@ from interbank.v1 import (
     admin_pb2_grpc,
     api_key_pb2_grpc,
     bank_statement_pb2_grpc,
+    cash_pb2_grpc,
     checkout_pb2_grpc,
     feed_pb2_grpc,
     file_pb2_grpc,
@@ -93,6 +94,7 @@ class Stubs:
         self.feed = feed_pb2_grpc.FeedServiceStub(channel)
         self.operator = operator_pb2_grpc.OperatorServiceStub(channel)
         self.accounts = account_pb2_grpc.AccountServiceStub(channel)
+        self.cash = cash_pb2_grpc.CashServiceStub(channel)
         self.funding = funding_pb2_grpc.FundingServiceStub(channel)
         self.bank_statements = bank_statement_pb2_grpc.BankStatementServiceStub(channel)
         self.admin = admin_pb2_grpc.AdminServiceStub(channel)

@@ -231,12 +231,23 @@ class _MerchantSchema(_Schema):
     """If `true`, the merchant is a cashier. A cashier's wallet has a cash desk, and her balance is a float, which
     is not paid out with the stalls' takings. The default is `false`.
     """
+    float_size: _Amount = 0
+    """The size of a cashier's float, such as `"500.00"`. The cash in her drawer is this size minus her balance.
+    Editing it moves no money. Without this key, she keeps her present size, which at first is her opening balance,
+    or else her first deposit.
+    """
 
 
 def _validate_merchant(merchant: _MerchantSchema, info: ValidationInfo) -> _MerchantSchema:
     if info.data.get("role", "customer") != "customer":
         raise ValueError("only a customer can be a merchant; remove this key, or change the role")
-    parse_merchant(merchant.name, merchant.origins, is_sandbox=cast(_Context, info.context).is_sandbox)
+    parse_merchant(
+        merchant.name,
+        merchant.origins,
+        is_cashier=merchant.cashier,
+        float_minor=merchant.float_size,
+        is_sandbox=cast(_Context, info.context).is_sandbox,
+    )
     return merchant
 
 
@@ -308,7 +319,7 @@ class UserSchema(_Schema):
         fields = {"disabled": "is_disabled", "limits": "limits", "merchant": "merchant"}
         omitted = tuple(field for key, field in fields.items() if key not in self.model_fields_set)
         given = self.merchant
-        merchant = Merchant(given.name, tuple(given.origins), given.cashier) if given else None
+        merchant = Merchant(given.name, tuple(given.origins), given.cashier, given.float_size) if given else None
         return DeclaredUser(
             self.name,
             Role[self.role.upper()],

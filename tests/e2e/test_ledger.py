@@ -239,6 +239,7 @@ def test_each_option_changes_one_setting_of_a_user_and_keeps_the_others(operate)
             "merchant": {"name": "Maps", "origins": origins, "cashier": False}
         },
         "--merchant Desk --cashier": {"merchant": {"name": "Desk", "origins": [], "cashier": True}},
+        "--float 5": {"merchant": {"name": "Desk", "origins": [], "cashier": True, "float_minor": 500}},
         "--no-merchant": {"merchant": None},
         "--no-display-name": {"display_name": ""},
     }.items():

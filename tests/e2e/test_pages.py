@@ -236,8 +236,8 @@ ACCESS = {
     "GET (/payments/{name}(/live)?|/account/payments/{transaction_id}/actions)": CUSTOMER | STAFF,
     "GET /account(|/live|/statement|/mandates.*|/requests)": CUSTOMER | AUDITOR,
     "(GET|POST) /account/.*|GET /send": CUSTOMER,
-    "GET /(overview|payments|accounts|users|settlement|in-doubt|proposals|audit-log|top-ups)(/.*)?": STAFF,
-    "(GET|POST) /(chaos|reversals|accounts|users|settlement|in-doubt|proposals|top-ups)(/.*)?": OPERATOR,
+    "GET /(overview|payments|accounts|drawers|users|settlement|in-doubt|proposals|audit-log|top-ups)(/.*)?": STAFF,
+    "(GET|POST) /(chaos|reversals|accounts|drawers|users|settlement|in-doubt|proposals|top-ups)(/.*)?": OPERATOR,
 }
 """The users who may call the routes that match each pattern. The first match applies."""
 
@@ -1659,36 +1659,63 @@ def drawer(cashier):
     return figure
 
 
-def test_the_drawer_holds_the_top_ups_less_reversals_and_payouts_since_the_cash_was_handed_in(
-    cluster, desk, newcomer
+def test_the_office_and_two_devices_see_one_drawer_and_one_proposal_hands_it_in(
+    cluster, visit, desk, newcomer, second_operator
 ):
-    name, client, cashier = desk
-    assert drawer(cashier) == "₹0.00"
-    wrong, _ = (client.pay(f"{name}@ICICI", f"{newcomer}@ICICI", amount, "INR") for amount in ("20", "10"))
-    assert drawer(cashier) == "₹30.00"
-    reversal = ReversePaymentRequest(payment_id=str(uuid4()), actor="dave", memo="wrong member")
-    reversal.original_id = wrong.transaction_id
-    cluster.admin.reverse_payment(reversal)
-    payout = cluster.alice.pay("alice@ICICI", f"{name}@ICICI", "4", "INR")
-    client.refund(payout.transaction_id, amount="1", currency="INR")
-    assert drawer(cashier) == "₹7.00"
-    cashier.get("/account").follow(".to-till").form("/account/desk/hand-in").submit()
-    client.pay(f"{name}@ICICI", f"{newcomer}@ICICI", "5", "INR")
-    assert drawer(cashier) == "₹5.00"
-    with cluster.gateway.intercepting("feed.GetDailySales", error=NotStarted("the gateway is unavailable")):
-        assert not re.search(r"\d", drawer(cashier))
+    (name, client, phone), dave = desk, visit("dave")
+    account, laptop = f"{name}@HDFC", log_in(cluster, name)
+
+    def figures():
+        office = [
+            visit("eve").get(path) for path in (f"/drawers/{account}", f"/accounts/{account}", f"/users/{name}")
+        ]
+        return {drawer(phone), drawer(laptop), *(page.texts(".drawer strong")[0] for page in office)}
+
+    def accept(waiting):
+        page = second_operator.get(waiting.attribute("a", "href"))
+        page.form("/accept").submit()
+        return page.texts("dd")
+
+    wrong, _ = (client.pay(account, f"{newcomer}@ICICI", amount, "INR") for amount in ("20", "30"))
+    cluster.admin.reverse_payment(
+        ReversePaymentRequest(payment_id=str(uuid4()), original_id=wrong.transaction_id, actor="dave", memo="why")
+    )
+    assert figures() == {"₹30.00"}
+    page = dave.get("/accounts").follow("[href='/drawers']").follow(f"[href='/drawers/{account}']")
+    assert page.attribute("[name=amount]", "value") == "30.00"
+    waiting = page.form(account, amount="29", reason=HOSTILE).submit()
+    client.pay(account, f"{newcomer}@ICICI", "5", "INR")
+    assert {account, "₹30.00", "₹29.00", "-₹1.00", HOSTILE} <= set(accept(waiting))
+    assert page.form(account, reason="the same cash").submit().select(".notice.red")
+    assert figures() == {"₹6.00"}
+
+    accept(dave.get(f"/drawers/{account}?resize=true").form("/float", amount="150", reason="fair").submit())
+    assert (figures(), balance(cluster, account)) == ({"₹6.00"}, 14_400)
+    assert "₹29.00" in laptop.get("/account/desk").texts(".last-hand-in")[0]
+
+    cluster.alice.pay("alice@HDFC", account, "10", "INR")
+    assert figures() == {"-₹4.00"}
+    accept(dave.get(f"/drawers/{account}").form(account, reason="payout").submit())
+    assert figures() == {"₹0.00"}
+    with cluster.gateway.intercepting("cash.ListDrawers", error=NotStarted("the gateway is unavailable")):
+        assert not re.search(r"\d", drawer(phone))
 
 
-def test_the_drawer_survives_midnight_and_a_new_login(cluster, desk, newcomer, monkeypatch):
-    name, client, cashier = desk
-    client.pay(f"{name}@ICICI", f"{newcomer}@ICICI", "10", "INR")
-    assert drawer(cashier) == "₹10.00"
-    cashier.post("/logout", csrf_token=cashier.csrf_token("/logout"))
-    assert not is_logged_in(cashier)
-    cashier.post("/login", user=name, password=f"{name}123")
-    tomorrow_s = datetime.now().timestamp() + 86_400
-    monkeypatch.setattr("nodes.web.customers.cashier.desk.clock", SimpleNamespace(now_s=lambda: tomorrow_s))
-    assert (drawer(cashier), drawer(log_in(cluster, name))) == ("₹10.00", "₹0.00")
+def test_staff_correct_the_size_of_a_float_without_moving_money(cluster, visit, desk):
+    name, _, cashier = desk
+    asked = visit("dave").get(
+        f"/users/{name}", verb="merchant", merchant_name=name, is_cashier="true", float_size="120"
+    )
+    assert asked.form(f"/users/{name}", reason="why", operator_password="dave123").submit().select("#receipt")
+    assert (drawer(cashier), balance(cluster, f"{name}@HDFC")) == ("₹20.00", 10_000)
+
+
+def test_only_staff_see_that_a_deposit_was_paid_in_cash(cluster, visit, newcomer):
+    dave, member = visit("dave"), log_in(cluster, newcomer)
+    for fields in ({"is_cash": "true"}, {}):
+        form = dave.get(f"/accounts/{newcomer}@ICICI?verb=deposit&amount=5").form(reason="why", **fields)
+        path = form.submit().attribute("[href^='/payments/']", "href")
+        assert [bool(reader.get(path).select("#cash")) for reader in (dave, member)] == [bool(fields), False]
 
 
 def test_the_cash_desk_accepts_the_link_that_a_barcode_scanner_types(cluster, desk):

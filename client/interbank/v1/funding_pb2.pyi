@@ -87,6 +87,7 @@ class FundingRow(google.protobuf.message.Message):
     AMOUNT_MINOR_FIELD_NUMBER: builtins.int
     REASON_FIELD_NUMBER: builtins.int
     ROW_ID_FIELD_NUMBER: builtins.int
+    IS_CASH_FIELD_NUMBER: builtins.int
     line: builtins.int
     """The line of the file that contains the row. It is used only in messages."""
     account: builtins.str
@@ -99,6 +100,8 @@ class FundingRow(google.protobuf.message.Message):
     """An optional idempotency key of the row. A row ID is committed at most once, whichever batches contain it.
     Case, whitespace and a number's leading zeros do not count. Either every row of a batch has one, or none has.
     """
+    is_cash: builtins.bool
+    """True if the row is paid in cash (see `ChangeAccountRequest.is_cash`). A completed row keeps its mark."""
     def __init__(
         self,
         *,
@@ -107,8 +110,9 @@ class FundingRow(google.protobuf.message.Message):
         amount_minor: builtins.int = ...,
         reason: builtins.str = ...,
         row_id: builtins.str = ...,
+        is_cash: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "line", b"line", "reason", b"reason", "row_id", b"row_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "is_cash", b"is_cash", "line", b"line", "reason", b"reason", "row_id", b"row_id"]) -> None: ...
 
 Global___FundingRow: typing_extensions.TypeAlias = FundingRow
 

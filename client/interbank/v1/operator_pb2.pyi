@@ -961,6 +961,7 @@ class PaymentTrace(google.protobuf.message.Message):
     PAYEE_VOTED_AT_US_FIELD_NUMBER: builtins.int
     INITIATOR_FIELD_NUMBER: builtins.int
     ACTOR_FIELD_NUMBER: builtins.int
+    IS_CASH_FIELD_NUMBER: builtins.int
     WINDOW_FIELD_NUMBER: builtins.int
     PAYMENT_REQUEST_FIELD_NUMBER: builtins.int
     MERCHANT_NAME_FIELD_NUMBER: builtins.int
@@ -989,6 +990,8 @@ class PaymentTrace(google.protobuf.message.Message):
     """If an operator ordered the transaction, the name of that person. The reason that they gave is in the memo of
     `payment`.
     """
+    is_cash: builtins.bool
+    """True if staff have marked a deposit or a withdrawal as paid in cash. Customers do not see the mark."""
     window: builtins.int
     """The number of the settlement window in which the transaction was decided. It is 0 while the transaction is in
     flight.
@@ -1034,13 +1037,14 @@ class PaymentTrace(google.protobuf.message.Message):
         payee_voted_at_us: builtins.int = ...,
         initiator: builtins.str = ...,
         actor: builtins.str = ...,
+        is_cash: builtins.bool = ...,
         window: builtins.int = ...,
         payment_request: interbank.v1.checkout_pb2.PaymentRequest | None = ...,
         merchant_name: builtins.str = ...,
         person_name: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["payment", b"payment", "payment_request", b"payment_request", "reference", b"reference"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "banks", b"banks", "epoch", b"epoch", "initiator", b"initiator", "kind", b"kind", "merchant_name", b"merchant_name", "payee_voted_at_us", b"payee_voted_at_us", "payer_voted_at_us", b"payer_voted_at_us", "payment", b"payment", "payment_request", b"payment_request", "person_name", b"person_name", "reference", b"reference", "resolution", b"resolution", "window", b"window"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "banks", b"banks", "epoch", b"epoch", "initiator", b"initiator", "is_cash", b"is_cash", "kind", b"kind", "merchant_name", b"merchant_name", "payee_voted_at_us", b"payee_voted_at_us", "payer_voted_at_us", b"payer_voted_at_us", "payment", b"payment", "payment_request", b"payment_request", "person_name", b"person_name", "reference", b"reference", "resolution", b"resolution", "window", b"window"]) -> None: ...
 
 Global___PaymentTrace: typing_extensions.TypeAlias = PaymentTrace
 

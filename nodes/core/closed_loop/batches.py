@@ -71,6 +71,7 @@ class Row(NamedTuple):
     """
     line: int = 0
     """The line of the file that contains the row, for messages."""
+    is_cash: bool = False
 
 
 def payout_key(window: int) -> str:

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import IPv4Address, IPv6Address
 
 from idna import valid_contextj
+from msgspec.structs import replace
 
 from nodes.core.users.registry import Merchant, RegistryError
 
@@ -55,7 +56,7 @@ _ORIGIN_RULE = (
 
 
 def parse_merchant(
-    name: str, origins: Sequence[str], *, is_cashier: bool = False, is_sandbox: bool = False
+    name: str, origins: Sequence[str], *, is_cashier: bool = False, float_minor: int = 0, is_sandbox: bool = False
 ) -> Merchant:
     """Validate a merchant's name and origins, and return the `Merchant`.
 
@@ -71,7 +72,16 @@ def parse_merchant(
         raise ValueError(f"{part} {error}") from None
     if len(origins) > ORIGINS_MAX or len(set(origins)) < len(origins):
         raise ValueError(f"a merchant can have up to {ORIGINS_MAX} origins, each listed once")
-    return Merchant(name, tuple(origins), is_cashier)
+    if float_minor and not is_cashier:
+        raise ValueError("only a cashier can have a float")
+    return Merchant(name, tuple(origins), is_cashier, float_minor)
+
+
+def keep_float(old: Merchant | None, new: Merchant | None) -> Merchant | None:
+    """Return ``new``, with the stored size of the float if ``new`` is a cashier and states no size."""
+    if old and new and new.is_cashier and not new.float_minor:
+        return replace(new, float_minor=old.float_minor)
+    return new
 
 
 def validate_merchant_name(name: str) -> str:

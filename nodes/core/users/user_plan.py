@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from interbank.money import format_amount
 from nodes.core.limits import UserLimits
 from nodes.core.roles import Role
+from nodes.core.users.merchants import keep_float
 from nodes.core.users.registry import (
     Declaration,
     DeclaredUser,
@@ -93,6 +94,7 @@ def plan_overwrite(
     if "is_disabled" in values:
         values["locked_at_us"] = 0
     new = check_user(replace(new, accounts=_write_accounts(user, entry, pending, actor, currency), **values))
+    new = replace(new, merchant=keep_float(user.merchant, new.merchant))
     has_new_key = user.declared and not {*user.declared.omitted} <= {*entry.omitted}
     return replace(new, declared=declared) if edited or has_new_key or user.is_removed else new
 
@@ -164,7 +166,8 @@ def list_reversals(old: User, new: User, earlier_passwords: Collection[str]) -> 
     if "password_digest" in changed and new.password_digest and new.password_digest in earlier_passwords:
         changed.remove("password_digest")
         warnings.append("gives back an old password, which may have been stolen")
-    undone = changed & _differences(old, old.declared) if old.declared else changed
+    declared = old.declared and replace(old.declared, merchant=keep_float(old.merchant, old.declared.merchant))
+    undone = changed & _differences(old, declared) if declared else changed
     return warnings + [f"undoes a change of the {_LABELS[name]} made at the gateway" for name in sorted(undone)]
 
 
@@ -181,7 +184,8 @@ def list_values(old: User | None, new: User, currency: str) -> list[str]:
             case UserLimits():
                 return f"{amount(value.per_payment_minor)} per payment, {amount(value.per_day_minor)} per day"
             case Merchant():
-                return " ".join([value.name, *value.origins]) + (" (cashier)" if value.is_cashier else "")
+                size = f" with a float of {amount(value.float_minor)}" if value.float_minor else ""
+                return " ".join([value.name, *value.origins]) + (f" (cashier{size})" if value.is_cashier else "")
             case UserAccount():
                 return f"opening balance {amount(value.opening_minor)} {value.iban}".rstrip()
         return "none"

@@ -31,6 +31,8 @@ PAGES = (
     "/accounts/{}",
     "/audit-log",
     "/chaos",
+    "/drawers",
+    "/drawers/{}",
     "/in-doubt",
     "/in-doubt/{}/{}",
     "/overview",

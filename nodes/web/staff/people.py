@@ -6,7 +6,7 @@ from typing import Any
 from interbank import OutcomeUnknown, Unavailable
 from interbank.models import Balance
 from interbank.names import is_user_name
-from interbank.v1 import account_pb2, admin_pb2, operator_pb2
+from interbank.v1 import account_pb2, admin_pb2, cash_pb2, operator_pb2
 from nodes.web.base.sessions import Session
 from nodes.web.base.state import Console
 from nodes.web.customers.wallet.payment import NAMES
@@ -35,6 +35,16 @@ async def load_parties(
     return await load_owners(console, session, accounts)
 
 
+async def load_drawers(console: Console, session: Session, user: str) -> dict[str, cash_pb2.Drawer]:
+    """Return the drawers of a cashier by account, as far as their banks answer. Other users have none."""
+    try:
+        query = cash_pb2.ListDrawersRequest(user=user)
+        listed = await session.call(console, lambda gateway: gateway.cash.ListDrawers, query)
+    except (Unavailable, OutcomeUnknown):
+        return {}
+    return {drawer.account: drawer for drawer in listed.drawers}
+
+
 async def load_money(console: Console, session: Session, user: admin_pb2.User) -> dict[str, Any]:
     """Return the context of users_money.html.j2. An account whose bank does not answer has no balance in it."""
     if not user.accounts:
@@ -48,6 +58,7 @@ async def load_money(console: Console, session: Session, user: admin_pb2.User) -
     found = await session.call(console, lambda gateway: gateway.operator.SearchPayments, search)
     return {
         "balances": {balance.account: Balance.from_proto(balance) for balance in listed.accounts},
+        "drawers": await load_drawers(console, session, user.name) if listed.accounts else {},
         "latest": found.payments,
         "owners": await load_parties(console, session, found.payments),
         **NAMES,

@@ -23,7 +23,7 @@ from nodes.core.kinds import FROM_BANK, FUNDING
 from nodes.core.models import BY_OPERATOR, Kind, Reason
 from nodes.presentation.declines import explain_decline
 from orchestrator.cli.money.bank_statements import deposit_statement
-from orchestrator.cli.money.funding_files import deposit_file, withdraw_file
+from orchestrator.cli.money.funding_files import cash_option, deposit_file, withdraw_file
 from orchestrator.cli.options import Group, by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
@@ -137,7 +137,7 @@ def _add_change(name: str, kind: Kind, summary: str, details: str, example: str)
 
     moves_money = kind in FUNDING
     command = _transaction_options(change, is_id_required=moves_money)
-    command = click.argument("amount")(command) if moves_money else command
+    command = click.argument("amount")(cash_option(command)) if moves_money else command
     arguments = "ACCOUNT has the form USER@BANK."
     if moves_money:
         arguments += " AMOUNT is in the cluster's currency, such as 100 or 99.50."
@@ -155,14 +155,14 @@ _add_change(
     Kind.DEPOSIT,
     "Add money to an account.",
     "The deposit is recorded as a transaction, and the account's owner sees the reason as its memo.",
-    "100 --id slip-17 --reason cash",
+    "100 --id slip-17 --reason top-up --cash",
 )
 _add_change(
     "withdraw",
     Kind.WITHDRAWAL,
     "Take money out of an account.",
     "The withdrawal is recorded as a transaction, and the account's owner sees the reason as its memo.",
-    "100 --id slip-18 --reason cash",
+    "100 --id slip-18 --reason payout --cash",
 )
 _add_change(
     "freeze",

@@ -37,6 +37,9 @@ The exit code is 0 if every row is completed, and 3 if a row is declined.
 Examples:
   cluster account {verb}-file {example}
 """
+cash_option = click.option(
+    "--cash", "is_cash", is_flag=True, help="The money is paid in cash, and counts as cash in the reconciliation."
+)
 
 
 def _parse_reason(text: str) -> str:
@@ -69,6 +72,7 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
         metavar="NAME",
         help="The character encoding of FILE, such as windows-1252. The default is UTF-8.",
     )
+    @cash_option
     @ignore_column_option
     @click.option("--dry-run", is_flag=True, help="Check the file and show its totals, but move no money.")
     @click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
@@ -95,6 +99,8 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
                     encoding=options["encoding"],
                     ignored_columns=options["ignored_columns"],
                 )
+                for row in content.rows:
+                    row.is_cash = options["is_cash"]
                 plan = preview_file(gateway, kind, options["key"], content, file)
             click.echo("\n".join(_preview(verb, plan, config.currency)), err=True)
             if dry_run or not plan.rows:

@@ -82,7 +82,11 @@ def users(password_hash: str, at_us: int) -> Iterator[User]:
 
     yield from map(holder, (*MEMBERS, NEEDLE_PAYER))
     for number, name in enumerate(_CASHIERS, 1):
-        yield holder(name, Merchant(f"Cash Desk {number}", is_cashier=True), UserLimits(10_000, 10_000_000))
+        yield holder(
+            name,
+            Merchant(f"Cash Desk {number}", is_cashier=True, float_minor=_FLOAT_MINOR),
+            UserLimits(10_000, 10_000_000),
+        )
     for rank, name in enumerate(STALLS, 1):
         stall = holder(name, Merchant(f"Stall {rank}"))
         tills = (

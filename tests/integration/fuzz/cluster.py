@@ -40,6 +40,7 @@ from interbank.v1 import (
     bank_pb2,
     bank_pb2_grpc,
     bank_statement_pb2_grpc,
+    cash_pb2_grpc,
     certificate_pb2_grpc,
     checkout_pb2_grpc,
     clock_pb2_grpc,
@@ -86,6 +87,7 @@ from nodes.gateway.services.accounts.service import AccountService
 from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.bulk_funding.service import FundingService
+from nodes.gateway.services.cash.service import CashService
 from nodes.gateway.services.checkout.service import CheckoutService
 from nodes.gateway.services.credentials.activation import ActivationService
 from nodes.gateway.services.credentials.api_keys import ApiKeyService
@@ -169,6 +171,7 @@ SERVICES = {
     "gateway": [
         "interbank.v1.PaymentService",
         "interbank.v1.AccountService",
+        "interbank.v1.CashService",
         "interbank.v1.FundingService",
         "interbank.v1.AdminService",
         "interbank.v1.ApiKeyService",
@@ -598,6 +601,9 @@ class FuzzCluster:
         checkout_pb2_grpc.add_CheckoutServiceServicer_to_server(checkout, services)
         accounts = AccountService(self.gateway, submitter)
         account_pb2_grpc.add_AccountServiceServicer_to_server(accounts, services)
+        cash_pb2_grpc.add_CashServiceServicer_to_server(
+            CashService(self.gateway, self.access, submitter), services
+        )
         funding = FundingService(self.gateway, submitter, "INR")
         funding_pb2_grpc.add_FundingServiceServicer_to_server(funding, services)
         admin = AdminService(self.gateway, audit_log, self.access, submitter)

@@ -19,6 +19,7 @@ from nodes.gateway.services.accounts.service import AccountService
 from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.bulk_funding.service import FundingService
+from nodes.gateway.services.cash.service import CashService
 from nodes.gateway.services.credentials.api_keys import ApiKeyService
 from nodes.gateway.services.operations.service import OperatorService
 from nodes.gateway.services.proposals.gate import ApprovalGate, may_need_approval
@@ -71,6 +72,7 @@ class Desk:
         self.services = [
             gateway.admin,
             AccountService(gateway.engine, gateway.submitter),
+            CashService(gateway.engine, gateway.access, gateway.submitter),
             FundingService(gateway.engine, gateway.submitter, "INR"),
             ApiKeyService(gateway.engine, gateway.access),
             SettlementService(gateway.engine, gateway.audit, gateway.submitter),

@@ -80,6 +80,23 @@ class LedgerConnection(FakeConnection):
         return await super().list_balances(after, limit)
 
 
+class ReportingBank(LedgerConnection):
+    """Reports the balance of any user, after changing it as ``reported`` says."""
+
+    reported = {}  # noqa: RUF012
+
+    def account(self, user):
+        return next(iter(run_without_loop(self.state.store.load_accounts({user}))), None)
+
+    async def get_balances(self, user):
+        await self._respond()
+        found = self.account(user)
+        balances = found and [
+            {"posted_minor": found.posted, "status": found.status, "currency": "INR"} | self.reported
+        ]
+        return bank_pb2.GetBalancesResponse(balances=balances)
+
+
 async def start_with_banks(gateway, folder):
     """Start an `Administered` gateway with the customers alice and bob, and return its banks by name."""
     await gateway.start()

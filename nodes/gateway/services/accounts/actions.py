@@ -4,7 +4,7 @@ from functools import partial
 from operator import attrgetter
 
 from interbank.money import fold_currency, format_money
-from interbank.names import format_transaction_id, is_payment_id, split_account
+from interbank.names import format_transaction_id, is_payment_id
 from interbank.v1 import account_pb2 as pb
 from interbank.v1 import proposal_pb2
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, TRANSACTION_KIND_FREEZE
@@ -22,11 +22,10 @@ from nodes.gateway.services.accounts.reversals import (
     read_refundable,
 )
 from nodes.gateway.services.bulk_funding.funder import find_made_by_hand, refuse_made_by_hand
-from nodes.gateway.services.payments.operator_orders import parse_change
+from nodes.gateway.services.payments.operator_orders import judge_order, name_account, parse_change
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
 from nodes.gateway.services.users.actions import describe_names
 from nodes.presentation import cautions
-from nodes.presentation.declines import explain_decline
 from nodes.rpc.errors import FailedPrecondition, invalid_fields
 
 _DUPLICATE_AGE_MAX_US = 24 * 3600 * 10**6
@@ -69,6 +68,9 @@ async def _describe_change(request: pb.ChangeAccountRequest, scope: Scope) -> De
     details += [("Paid", "In cash")] if change.is_cash else []
     fields = proposal_pb2.Proposal(transaction_id=format_transaction_id(*change.key))
     details += [("Transaction", fields.transaction_id), ("Reason", change.memo)]
+    holder = await find_user(account.partition("@")[0], scope.engine) if change.kind in FUNDING else None
+    if holder and holder.merchant and holder.merchant.is_cashier:
+        details += warn("This account is a cashier's, so anything but her first float counts as a hand-in.")
     # Whether it is safe to unfreeze an account depends on who can log in as its owner.
     owner = await find_user(change.payer, scope.engine) if change.kind is Kind.UNFREEZE else None
     return Description(title.format(amount=amount, account=account), details, owner, fields)
@@ -102,16 +104,9 @@ async def _refuse_if_made_by_hand(request: pb.ChangeAccountRequest, engine: Paym
             refuse_made_by_hand(change, by_hand)
 
 
-def _judge_change(response: pb.ChangeAccountResponse) -> Outcome:
-    if response.payment.outcome == OUTCOME_COMMITTED:
-        return DONE
-    reason = explain_decline(response.payment.reason)
-    return proposal_pb2.PROPOSAL_STATE_REFUSED, f"the transaction was declined ({reason})"
-
-
 CHANGE_ACCOUNT = Action(
     pb.ChangeAccountRequest,
-    subject=lambda request: f"the account {'@'.join(split_account(request.account) or ())}",
+    subject=lambda request: name_account(request.account),
     describe=_describe_change,
     effect=attrgetter("kind", "amount_minor"),
     outdates_proposals=lambda request: int(request.kind) not in FUNDING,
@@ -120,7 +115,7 @@ CHANGE_ACCOUNT = Action(
     is_repeat=_is_change_decided,
     repeat_outdates_proposals=True,
     recheck=_refuse_if_made_by_hand,
-    judge=_judge_change,
+    judge=judge_order,
     find_duplicates=_find_duplicates,
 )
 

@@ -39,6 +39,8 @@ async def _describe(request: RunBatchRequest, scope: Scope) -> Description:
         ("Total", total),
         ("Largest sum", describe_largest(((row.account, row.amount_minor) for row in left), currency)),
     ]
+    if cash_minor := sum(row.amount_minor for row in left if row.is_cash):
+        details.append(("Paid in cash", batch.money(cash_minor)))
     if done_minor := sum(progress.row.amount_minor for progress in batch.rows if progress.is_done):
         details.append(("Completed earlier", f"{batch.money(done_minor)}, which is not moved again"))
     if whole_balances := parse_whole_balances(request):

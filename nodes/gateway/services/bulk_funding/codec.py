@@ -29,6 +29,7 @@ def parse_row(kind: Kind, row: Row, currency: str, actor: str) -> Transaction:
             currency=currency,
             actor=actor,
             memo=row.reason,
+            is_cash=row.is_cash,
         )
     )
 
@@ -55,7 +56,7 @@ def add_rows(batch: Batch, rows: Iterable[pb.FundingRow]) -> None:
 
 
 def _parse_progress(kind: Kind, message: pb.FundingRow) -> Progress:
-    row = Row(message.account, message.amount_minor, message.reason, line=message.line)
+    row = Row(message.account, message.amount_minor, message.reason, line=message.line, is_cash=message.is_cash)
     try:
         row = row._replace(account=normalize_account(row.account))
         if row.amount_minor < (kind is Kind.DEPOSIT):

@@ -1,1 +1,1 @@
-"""The cashiers' floats and drawers."""
+"""The cashiers' `floats` and `drawers`, and the `service` with which the office records their cash."""

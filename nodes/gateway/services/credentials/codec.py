@@ -10,7 +10,12 @@ def merchant_to_proto(merchant: Merchant | None) -> pb.Merchant | None:
     """Encode a merchant's registration. Return None for a user who is not a merchant."""
     if merchant is None:
         return None
-    return pb.Merchant(name=merchant.name, origins=merchant.origins, is_cashier=merchant.is_cashier)
+    return pb.Merchant(
+        name=merchant.name,
+        origins=merchant.origins,
+        is_cashier=merchant.is_cashier,
+        float_minor=merchant.float_minor,
+    )
 
 
 def passkey_to_proto(passkey: Passkey) -> passkey_pb2.Passkey:

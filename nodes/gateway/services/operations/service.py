@@ -469,6 +469,7 @@ async def _traces(
             payment=message,
             initiator=transaction.initiator,
             actor=transaction.actor,
+            is_cash=transaction.is_cash and viewer == BY_OPERATOR,
             epoch=epoch,
             resolution=resolutions.get(AttemptKey(*transaction.key, epoch), ""),
             kind=payment_pb2.TransactionKind.ValueType(transaction.kind),

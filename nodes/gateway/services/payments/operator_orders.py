@@ -2,12 +2,16 @@
 
 from interbank.money import EXPONENTS, fold_currency
 from interbank.names import split_account
-from interbank.v1 import account_pb2
+from interbank.v1 import account_pb2, cash_pb2
+from interbank.v1.payment_pb2 import OUTCOME_COMMITTED
+from interbank.v1.proposal_pb2 import PROPOSAL_STATE_REFUSED
 from nodes.core.kinds import FROM_BANK, FUNDING, STATUS_CHANGES
 from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Transaction
 from nodes.core.validation import ValidationError, validate_follow_on
 from nodes.gateway.fields import parse_actor
 from nodes.gateway.services.payments.codec import payment_id_from_request
+from nodes.gateway.services.proposals.action import DONE, Outcome
+from nodes.presentation.declines import explain_decline
 from nodes.rpc.errors import invalid_fields
 
 
@@ -51,3 +55,17 @@ def parse_order(
     except ValidationError as error:
         raise invalid_fields(*error.violations) from error
     return payment_id_from_request(request.payment_id)
+
+
+def name_account(account: str) -> str:
+    """Return the `Action.subject` of a request about an account, which may be invalid."""
+    return f"the account {'@'.join(split_account(account) or ())}"
+
+
+def judge_order(
+    response: account_pb2.ChangeAccountResponse | cash_pb2.HandInCashResponse | cash_pb2.ResizeFloatResponse,
+) -> Outcome:
+    """Return how a proposal ends whose response contains its transaction."""
+    if response.payment.outcome == OUTCOME_COMMITTED:
+        return DONE
+    return PROPOSAL_STATE_REFUSED, f"the transaction was declined ({explain_decline(response.payment.reason)})"

@@ -4,7 +4,8 @@ Each subject keeps its rows in its module ``actions``, and marks the method that
 """
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -16,6 +17,7 @@ from nodes.core.users.registry import User
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.context import Context
+from nodes.rpc.errors import Aborted, FailedPrecondition, ResourceExhausted, Unavailable
 from nodes.rpc.interceptors.base import Call
 
 Request = TypeVar("Request", bound=Message)
@@ -70,6 +72,17 @@ class Approval(NamedTuple):
 
 
 current_approval: ContextVar[Approval | None] = ContextVar("current_approval", default=None)
+
+
+@contextmanager
+def after_first_commit() -> Iterator[None]:
+    """Replace the errors that would tell the caller that the request has had no effect."""
+    try:
+        yield
+    except (Unavailable, ResourceExhausted) as error:
+        raise Unavailable(f"some steps are left, because {error.brief_message}") from error
+    except FailedPrecondition as error:
+        raise Aborted(f"some steps are left, because {error.message}") from error
 
 
 async def _nothing(*_: object) -> Any:

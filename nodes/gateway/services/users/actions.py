@@ -19,6 +19,7 @@ from nodes.gateway.fields import check_field, parse_name, parse_reason
 from nodes.gateway.registry.idempotency import KeyedRequest, check_key
 from nodes.gateway.registry.live import check_names
 from nodes.gateway.registry.people import find_user, load_people
+from nodes.gateway.services.cash.drawers import list_drawers
 from nodes.gateway.services.checkout.mandates import find_grant
 from nodes.gateway.services.credentials.revocations import lock_user
 from nodes.gateway.services.payments.request_codec import parse_mandate_id
@@ -321,6 +322,9 @@ def _describe_common_fields(request: _Granting, user: User | None, currency: str
             yield "Cashier", "The user gets a cash desk. The balance is a float, and is left out of payouts."
         elif user and user.merchant and user.merchant.is_cashier:
             yield "Cashier", "No longer a cashier: the balance is paid out like a stall's takings."
+        if request.merchant.float_minor:
+            size = format_money(request.merchant.float_minor, currency)
+            yield "Size of the float", f"{size}. No money moves, and the drawer shows this size minus the balance."
         yield "Merchant sites", f"Payers can be sent back to {', '.join(request.merchant.origins) or 'no site'}"
     yield "Reason", parse_reason(request.reason)
 
@@ -379,6 +383,10 @@ async def _describe_offboarding(request: pb.OffboardUserRequest, scope: Scope) -
         ("Reason", parse_reason(request.reason)),
         *warn(cautions.EARLIER_DEPARTURE if was_begun else ""),
     ]
+    for drawer in () if use.begun else (await list_drawers(scope.engine, name)).drawers:
+        if drawer.cash_minor:
+            cash = format_money(drawer.cash_minor, currency)
+            details += warn(f"The drawer of {drawer.account} still shows {cash}. Record the last hand-in first.")
     total = format_money(sum(amounts.values()), currency)
     return Description(f"Let {name} leave, and withdraw {total}", details)
 

@@ -75,9 +75,11 @@ def merchant_from_proto(
     """Decode the merchant registration in a message. Return None if the message contains none."""
     if not message.HasField("merchant"):
         return None
-    given = message.merchant
+    given, float_minor = message.merchant, parse_amount("merchant", message.merchant.float_minor)
     try:
-        return parse_merchant(given.name, given.origins, is_cashier=given.is_cashier, is_sandbox=is_sandbox)
+        return parse_merchant(
+            given.name, given.origins, is_cashier=given.is_cashier, float_minor=float_minor, is_sandbox=is_sandbox
+        )
     except ValueError as error:
         raise invalid_fields(("merchant", str(error))) from None
 

@@ -26,6 +26,7 @@ from nodes.core.roles import Role
 from nodes.core.users import registry as rules
 from nodes.core.users.api_keys import KeyStatus
 from nodes.core.users.enrolment import NAMES_MAX
+from nodes.core.users.merchants import keep_float
 from nodes.core.users.providers import STAFF, Provider, is_url
 from nodes.core.users.registry import APPLY_REASON, Bank, DeclaredUser, RegistryChange, RegistryError, User
 from nodes.gateway.access import Access
@@ -58,7 +59,7 @@ from nodes.gateway.services.member_banks.codec import banks_from_proto, provider
 from nodes.gateway.services.member_banks.retirement import Retirement
 from nodes.gateway.services.payments.request_codec import parse_mandate_id
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
-from nodes.gateway.services.proposals.action import runs
+from nodes.gateway.services.proposals.action import after_first_commit, runs
 from nodes.gateway.services.users import actions, codec
 from nodes.gateway.services.users.codec import USERS_PAGE
 from nodes.gateway.services.users.task_progress import (
@@ -68,7 +69,7 @@ from nodes.gateway.services.users.task_progress import (
     require_own_login,
     require_resumable,
 )
-from nodes.gateway.services.users.tasks import UserTasks, after_first_commit
+from nodes.gateway.services.users.tasks import UserTasks
 from nodes.gateway.services.users.users_file import plan_page
 from nodes.rpc.context import Caller, Context, current_caller, peer_host
 from nodes.rpc.errors import Aborted, FailedPrecondition
@@ -533,7 +534,9 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                 return *await self._repeat(old, request, use, caller, why, state), use
             new = rules.set_role(await _record_payout(old, request.paid_minor, state), role or old.role)
             new = await self._bind(new, subject, state) if request.HasField("subject") else new
-            new = rules.check_user(rules.add_accounts(rules.set_limits(replace(new, **fields), limits), accounts))
+            new = rules.check_user(
+                rules.add_accounts(rules.set_limits(_set_fields(new, fields), limits), accounts)
+            )
             if (
                 old.is_unenrolled
                 and request.HasField("is_disabled")
@@ -733,6 +736,11 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             if task := await describe_task(user, self._registry.banks, state):
                 message.task.CopyFrom(task)
         return described
+
+
+def _set_fields(user: User, fields: dict[str, object]) -> User:
+    new = replace(user, **fields)
+    return replace(new, merchant=keep_float(user.merchant, new.merchant))
 
 
 async def _record_payout(user: User, paid_minor: int, state: GatewayState) -> User:

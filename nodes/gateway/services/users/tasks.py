@@ -13,8 +13,6 @@ comes last, because its secrets exist only in the response.
 """
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
 
 from msgspec.structs import replace
@@ -33,27 +31,18 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import parse_name
 from nodes.gateway.registry.idempotency import KeyUse
+from nodes.gateway.services.bulk_funding.attempts import load_outcomes
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.credentials.activation import invite
 from nodes.gateway.services.payments.submitter import Submitter
+from nodes.gateway.services.proposals.action import after_first_commit
 from nodes.gateway.services.users import codec
 from nodes.gateway.services.users import task_progress as tasks
 from nodes.presentation.declines import explain_decline
 from nodes.rpc.context import Caller, current_caller
-from nodes.rpc.errors import Aborted, FailedPrecondition, ResourceExhausted, Unavailable
+from nodes.rpc.errors import FailedPrecondition, Unavailable
 
 _POLL_INTERVAL_S = 0.02
-
-
-@contextmanager
-def after_first_commit() -> Iterator[None]:
-    """Replace the errors that would tell the caller that the request has had no effect."""
-    try:
-        yield
-    except (Unavailable, ResourceExhausted) as error:
-        raise Unavailable(f"some steps are left, because {error.brief_message}") from error
-    except FailedPrecondition as error:
-        raise Aborted(f"some steps are left, because {error.message}") from error
 
 
 def _expect_withdrawals(user: User, request: pb.OffboardUserRequest, use: KeyUse) -> User:
@@ -64,6 +53,15 @@ def _expect_withdrawals(user: User, request: pb.OffboardUserRequest, use: KeyUse
     banks = [bank for bank, minor in codec.balances_from_proto(request.balances).items() if minor]
     row_ids = (tasks.withdrawal_row_id(use.fingerprint, f"{user.name}@{bank}") for bank in banks)
     return replace(user, unpaid_withdrawals=tuple(sorted({*user.unpaid_withdrawals, *row_ids})))
+
+
+async def _store_float(cashier: User, state: GatewayState) -> User:
+    """Return a new cashier with the size of her float, unless the bank has declined the deposit."""
+    row_id = tasks.float_row_id(cashier.name)
+    deposit = (await load_outcomes(state.store, [row_id])).get(row_id)
+    if not (cashier.merchant and deposit and deposit.is_committed):
+        return cashier
+    return replace(cashier, merchant=replace(cashier.merchant, float_minor=deposit.transaction.amount_minor))
 
 
 class UserTasks:
@@ -86,7 +84,8 @@ class UserTasks:
             if use.earlier:
                 return old, None
             tasks.require_own_login(old)
-            new, link = invite(rules.set_disabled(old, is_disabled=False), caller)
+            new = await _store_float(old, state) if isinstance(request, pb.AddUserRequest) else old
+            new, link = invite(rules.set_disabled(new, is_disabled=False), caller)
             return await self._commit(state, caller, why, old, replace(new, fingerprint=use.fingerprint)), link
 
         return await self._engine.query(commit)

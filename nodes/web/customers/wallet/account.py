@@ -49,7 +49,6 @@ from nodes.web.base.pages import live, page, receipt, redirect, render
 from nodes.web.base.problems import localize
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
-from nodes.web.customers.cashier.desk import is_desk
 
 Day = Annotated[
     Annotated[date, Field(ge=date(1970, 1, 1), lt=date(9999, 1, 1))] | None,
@@ -108,7 +107,7 @@ async def account(
     activity = await _read_activity(console, session, search)
     is_till = has_till_cookie(request, console.server.tls)
     has_mandates = session.role == "customer" and await _may_have_mandates(console, session)
-    links = {"is_till": is_till, "is_desk": is_desk(request, session), "has_mandates": has_mandates}
+    links = {"is_till": is_till, "has_mandates": has_mandates}
     return page(request, "account.html.j2", 200, **links, **activity)
 
 

@@ -97,6 +97,8 @@ class _Change(BaseModel):
     origins: str = ""
     """The merchant's origins, separated by white space."""
     is_cashier: bool = False
+    float_size: str = ""
+    """The corrected size of a cashier's float, or empty to keep the size."""
     paid_minor: int = Field(0, ge=0, lt=2**63)
     """What a leaver has been paid."""
 
@@ -121,12 +123,17 @@ class _Change(BaseModel):
             for name, text in (("per_payment", self.per_payment), ("per_day", self.per_day))
         }
 
-    def merchant(self) -> Merchant | None:
+    def merchant(self, currency: str) -> Merchant | None:
         """Return the merchant that the change sets, if any. Raises `InvalidArgument`."""
         if self.verb != "merchant":
             return None
+        float_minor = parse_field_amount("float", self.float_size, currency) if self.float_size else 0
+        if self.float_size and not float_minor:
+            raise InvalidArgument("the float must be more than 0")
         try:
-            return parse_merchant(self.merchant_name, self.origins.split(), is_cashier=self.is_cashier)
+            return parse_merchant(
+                self.merchant_name, self.origins.split(), is_cashier=self.is_cashier, float_minor=float_minor
+            )
         except ValueError as error:
             raise InvalidArgument(str(error)) from error
 
@@ -145,7 +152,7 @@ def _preview(console: Console, change: _Change) -> dict[str, object]:
     return {
         "accounts": change.accounts(currency),
         "limits": change.limits(currency),
-        "merchant": change.merchant(),
+        "merchant": change.merchant(currency),
         "key": uuid4().hex,
     }
 
@@ -284,14 +291,16 @@ async def _translate(console: Console, name: str, order: _Order) -> tuple[dict[s
         if order.verb == "display-name" or (order.verb == "add" and text):
             fields[option.replace("-", "_")] = text
             options += [f"--{option}", text] if text else [f"--no-{option}"]
-    if merchant := order.merchant():
+    if merchant := order.merchant(currency):
         fields["merchant"] = {
             "name": merchant.name,
             "origins": merchant.origins,
             "is_cashier": merchant.is_cashier,
+            "float_minor": merchant.float_minor,
         }
         options += ["--merchant", merchant.name, *(f"--origin={origin}" for origin in merchant.origins)]
         options += ["--cashier"] if merchant.is_cashier else []
+        options += ["--float", format_amount(merchant.float_minor, currency)] if merchant.float_minor else []
     if order.verb == "enable":
         await _refuse_demo_password(console, name)
     flags = {"invite": {"invite": True}, "disable": {"is_disabled": True}, "enable": {"is_disabled": False}}

@@ -31,7 +31,7 @@ from nodes.http_server.statements import RowPages, download_csv
 from nodes.web.base.pages import page, receipt
 from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import CurrentConsole
-from nodes.web.staff.people import load_owners
+from nodes.web.staff.people import load_drawers, load_owners
 
 _PAGE_SIZE = 50
 _COLUMNS = "account", "bank", "status", "posted", "held", "reserved", "available", "currency"
@@ -152,7 +152,11 @@ async def show_account(
     balance = next((Balance.from_proto(each) for each in listed.accounts if each.account == account), None)
     if balance is None:
         raise NotFound("there is no such account")
-    context = {"balance": balance, "change": change}
+    context = {
+        "balance": balance,
+        "change": change,
+        "drawer": (await load_drawers(console, session, user)).get(account),
+    }
     try:
         amount_minor = change.amount_minor(balance.currency)
     except InvalidArgument as error:
@@ -167,6 +171,7 @@ class _Order(_Change):
 
     payment_id: str
     reason: str = ""
+    is_cash: bool = False
 
 
 @router.post("/{account}", dependencies=[requires_role_for("AccountService/ChangeAccount")])
@@ -190,6 +195,7 @@ async def change_account(
             amount_minor=order.amount_minor(console.config.currency),
             currency=console.config.currency,
             memo=order.reason,
+            is_cash=order.is_cash,
         )
         response = await session.call(
             console, lambda gateway: gateway.accounts.ChangeAccount, change, deadlines.attempt_s
@@ -207,5 +213,6 @@ async def change_account(
         )
     amount = [str(result.amount)] if result.amount_minor else []
     options = "--id", result.payment_id, "--reason", order.reason, "--by", session.user
-    command = shlex.join(["./cluster", "account", order.verb, account, *amount, *options])
+    cash = ["--cash"] if order.is_cash else []
+    command = shlex.join(["./cluster", "account", order.verb, account, *amount, *options, *cash])
     return receipt(request, "accounts_receipt.html.j2", account=account, result=result, command=command)

@@ -140,6 +140,8 @@ async def _run_batch(request: Request, console: Console, session: Session) -> Re
     if file.errors:
         return page(request, "top_ups_list.html.j2", 400, errors=file.errors)
     batch = funding_pb2.FundingBatch(kind=TransactionKind.ValueType(kind), key=payment_id_from_key(name))
+    for row in file.rows:
+        row.is_cash = "is_cash" in form
     batch.rows.extend(file.rows)
     query = funding_pb2.PreviewBatchRequest(batch=batch)
     preview = await session.call(console, lambda gateway: gateway.funding.PreviewBatch, query, timeout_s)

@@ -53,7 +53,11 @@ def test_a_balance_may_be_a_json_number_and_is_read_exactly(number, minor):
     [
         ({}, ".name: is missing"),
         ({"name": "a\u202eb"}, ".name: must be one line of visible characters: remove U+202E"),
-        ({"name": "a", "origin": []}, ".origin: unknown key; the valid keys here are: name, origins, cashier"),
+        (
+            {"name": "a", "origin": []},
+            ".origin: unknown key; the valid keys here are: name, origins, cashier, float_size",
+        ),
+        ({"name": "a", "float_size": 5}, ": only a cashier can have a float"),
         ({"name": "a", "origins": "https://a"}, '.origins: must be a list like ["https://shop.example"]'),
         (
             {"name": "a", "origins": ["https://a/"]},

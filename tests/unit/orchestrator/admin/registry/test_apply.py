@@ -141,6 +141,16 @@ async def test_every_declared_setting_reaches_the_gateway(apply, administered, t
     assert registry.providers["staff"].issuer == "https://staff.example"
 
 
+async def test_only_a_file_that_states_the_size_of_a_float_changes_it(apply, administered):
+    async def declare(name, **size):
+        await apply(["zoe"], fields={"merchant": {"name": name, "cashier": True, **size}})
+        return (await administered.users(prefix="zoe"))["zoe"].merchant.float_minor
+
+    assert await declare("Desk") == 0
+    await administered.change("zoe", merchant={"name": "Desk", "is_cashier": True, "float_minor": 700})
+    assert [await declare("Desk"), await declare("Front"), await declare("Front", float_size=5)] == [700, 700, 500]
+
+
 async def test_a_user_who_is_disabled_in_the_file_a_second_time_is_disabled_again(apply, administered):
     for day in (1, 2):
         await apply(NAMES[:1], fields={"disabled": True, "disabled_at": f"2026-01-0{day}T00:00:00+00:00"})

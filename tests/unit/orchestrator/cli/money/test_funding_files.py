@@ -347,3 +347,13 @@ def test_a_failure_says_either_not_started_or_unknown(operator, monkeypatch, com
         result = operator.run("bob@HDFC;1")
     text = " ".join([str(result.exception), *result.exception.__notes__])
     assert ("not started" in text, "unknown" in text or "may not" in text) == (not is_first_lost, is_first_lost)
+
+
+@pytest.mark.parametrize("options", [(), ("--cash",)])
+def test_the_option_cash_marks_single_deposits_and_the_rows_of_a_file(operator, options):
+    assert operator.run("alice@HDFC;1", options=options).exit_code == 0
+    assert operator.invoke("withdraw", "bob@HDFC", "1", "--id", "slip", *options).exit_code == 0
+    decisions = operator.portal.call(
+        operator.gateway.engine.query, lambda state: state.store.read_decisions(0, 99)
+    )
+    assert [decision.transaction.is_cash for decision in decisions[-2:]] == [bool(options)] * 2

@@ -31,6 +31,7 @@ EXAMPLES = {
             "account": "bob@ICICI",
             "amount_minor": 50_001,
             "currency": "USD",
+            "is_cash": True,
             "memo": "another",
         },
     ),

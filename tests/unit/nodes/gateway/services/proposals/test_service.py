@@ -374,9 +374,9 @@ async def test_every_field_that_takes_effect_changes_what_the_approver_reads(des
         fields = with_field(usual, path, value.value if isinstance(value, Refused) else value)
         if method == "AddUser" and path in ("subject", "invite"):  # each takes the place of the other
             fields |= {"subject": "mine", "invite": None}
-        if path == "float_minor":  # only a cashier has a float
+        if path.endswith("float_minor") and method.endswith("User"):  # only a cashier has a float
             fields = with_field(fields, "merchant.is_cashier", True)
-            assert await read(fields) != await read(fields | {path: 8})
+            assert await read(fields) != await read(with_field(fields, path, 8))
         elif isinstance(value, Refused):
             with pytest.raises(InvalidArgument):
                 await read(fields)

@@ -21,6 +21,7 @@ _USER_VARIANTS = {
     "limits.per_day_minor": 7,
     "merchant.name": "Another shop",
     "merchant.is_cashier": True,
+    "merchant.float_minor": 7,
     "merchant.origins": ["https://shop.example"],
     "reason": "another",
     "subject": "mine",

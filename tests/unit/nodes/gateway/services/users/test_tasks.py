@@ -6,17 +6,16 @@ from uuid import uuid4
 import pytest
 from google.protobuf.message_factory import GetMessageClass
 
-from interbank.blocking import run_without_loop
 from interbank.deadlines import deadlines
-from interbank.v1 import bank_pb2, payment_pb2
+from interbank.v1 import payment_pb2
 from interbank.v1 import proposal_pb2 as pb
 from nodes.common.clock import clock
 from nodes.common.tasks import cancel_all
 from nodes.core.models import Kind
 from nodes.core.roles import Role
 from nodes.gateway.services.credentials.revocations import Revoker
-from nodes.gateway.services.proposals.action import collect_rows
-from nodes.gateway.services.users.tasks import UserTasks, after_first_commit
+from nodes.gateway.services.proposals.action import after_first_commit, collect_rows
+from nodes.gateway.services.users.tasks import UserTasks
 from nodes.rpc.errors import (
     Aborted,
     FailedPrecondition,
@@ -28,7 +27,7 @@ from nodes.rpc.errors import (
 from tests.support.gateway.desk import AS_DAVE, METHODS
 from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.engine import OPERATOR, settle
-from tests.support.gateway.funding import OPENING_MINOR, LedgerConnection
+from tests.support.gateway.funding import OPENING_MINOR, ReportingBank
 
 REPLACE = {"name": "bob", "invite": True, "idempotency_key": "form", **AS_DAVE}
 CASHIER = REPLACE | {
@@ -48,29 +47,12 @@ LEAVE = {
 DONE, LEFT, DECLINED = pb.STEP_STATE_DONE, pb.STEP_STATE_LEFT, pb.STEP_STATE_DECLINED
 
 
-class Bank(LedgerConnection):
-    """Reports its balances, after changing them as ``reported`` says."""
-
-    reported = {}  # noqa: RUF012
-
-    def account(self, user):
-        return next(iter(run_without_loop(self.state.store.load_accounts({user}))), None)
-
-    async def get_balances(self, user):
-        await self._respond()
-        found = self.account(user)
-        balances = found and [
-            {"posted_minor": found.posted, "status": found.status, "currency": "INR"} | self.reported
-        ]
-        return bank_pb2.GetBalancesResponse(balances=balances)
-
-
 @pytest.fixture
 async def bank(desk, tmp_path):
     await desk.gateway.change("bob", display_name="Bob Quill")
-    bank = Bank("HDFC", tmp_path)
+    bank = ReportingBank("HDFC", tmp_path)
     await bank.connect(desk.gateway)
-    await Bank("ICICI", tmp_path).connect(desk.gateway)
+    await ReportingBank("ICICI", tmp_path).connect(desk.gateway)
     opener = asyncio.create_task(desk.gateway.access.opener.run())
     yield bank
     await cancel_all(opener)

@@ -1,0 +1,176 @@
+"""Reads the cashiers' drawers, and checks a hand-in or a new size against them.
+
+A hand-in has no record apart from its deposit. Its row ID is derived from the account's previous hand-in, so two
+requests for the same cash share one row ID, which commits at most once. The transaction that resizes a float is
+not a hand-in, and the end of its payment ID says so.
+"""
+
+from functools import partial
+
+from msgspec.structs import replace
+
+from interbank.money import PAYMENT_MAX, format_money
+from interbank.names import format_transaction_id, split_account
+from interbank.payment_files import file_payment_id
+from interbank.v1 import cash_pb2 as pb
+from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED
+from nodes.core.closed_loop.batches import Row
+from nodes.core.kinds import FUNDING
+from nodes.core.models import Decision, Kind, Transaction
+from nodes.core.users.registry import User
+from nodes.core.validation import parse_payment_id
+from nodes.gateway.batch import ReadState
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import check_field, parse_reason
+from nodes.gateway.services.bulk_funding.attempts import load_outcomes
+from nodes.gateway.services.bulk_funding.codec import parse_row
+from nodes.gateway.services.cash.floats import find_committed, find_provision, float_bank, load_float_minor
+from nodes.gateway.services.payments.codec import payment_id_from_request
+from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, NotFound, Unavailable, invalid_fields
+from nodes.storage.search import terms
+
+_RESIZING_MARK = 0xF10A7000
+"""The last four bytes of the payment ID of a transaction that resizes a float. It must never change."""
+_START_AGAIN = "open the drawer's page, and check what is left to do"
+
+
+async def list_drawers(engine: PaymentEngine, name: str = "") -> pb.ListDrawersResponse:
+    """Return the drawers of the user ``name``, or those of all cashiers."""
+
+    async def read_users(state: ReadState) -> list[User]:
+        registry = state.store.registry
+        return [*(await registry.load_users([name])).values()] if name else await registry.read_merchants()
+
+    listed, unavailable = pb.ListDrawersResponse(), set[str]()
+    for user in sorted(await engine.read(read_users), key=lambda user: user.name):
+        if not (user.merchant and user.merchant.is_cashier):
+            continue
+        for bank in filter(engine.banks.is_allowed, (account.bank for account in user.accounts)):
+            # The records are read first, so that a hand-in between the two reads outdates the result.
+            drawer = await engine.read(partial(_read_records, user, bank))
+            try:
+                balances = (await engine.banks.connections[bank].get_balances(user.name)).balances
+            except (KeyError, ConnectionError):  # A bank has no connection until it has registered.
+                unavailable.add(bank)
+                continue
+            if balances and balances[0].status != ACCOUNT_STATUS_CLOSED:
+                drawer.name, drawer.currency = user.merchant.name, balances[0].currency
+                drawer.balance_minor = balances[0].posted_minor
+                drawer.cash_minor = drawer.float_minor - drawer.balance_minor
+                listed.drawers.append(drawer)
+    listed.unavailable_banks.extend(sorted(unavailable))
+    return listed
+
+
+async def _read_records(user: User, bank: str, state: ReadState) -> pb.Drawer:
+    store, until = state.store, state.last_sequence
+    drawer = pb.Drawer(account=f"{user.name}@{bank}", is_resizable=bank == float_bank(user))
+    drawer.float_minor = await load_float_minor(store, user, bank, until)
+    provision = await find_provision(store, user.name, bank, until)
+    newest_first = range(until, provision.sequence if provision else 0, -1)
+    async for decision in find_committed(store, terms.by_user(user.name, bank), FUNDING, newest_first):
+        transaction = decision.transaction
+        is_own = user.name in (transaction.payer, transaction.payee) and transaction.payer_bank == bank
+        if is_own and int.from_bytes(transaction.payment_id[-4:]) != _RESIZING_MARK:
+            drawer.last_hand_in.transaction_id = format_transaction_id(*transaction.key)
+            drawer.last_hand_in.amount_minor = _signed_minor(transaction)
+            drawer.last_hand_in.recorded_at.FromMicroseconds(decision.decided_at_us)
+            break
+    return drawer
+
+
+def _signed_minor(transaction: Transaction) -> int:
+    return transaction.amount_minor if transaction.kind is Kind.DEPOSIT else -transaction.amount_minor
+
+
+def parse_account(text: str) -> tuple[str, str]:
+    """Return the user and the bank of a request's ``account``. Raises `InvalidArgument`."""
+    if (account := split_account(text)) is None:
+        raise invalid_fields(("account", "must be an account in the form user@BANK, such as bob@HDFC"))
+    return account
+
+
+async def _find_drawer(engine: PaymentEngine, account: str) -> pb.Drawer:
+    name, bank = parse_account(account)
+    listed = await list_drawers(engine, name)
+    if bank in listed.unavailable_banks:
+        raise Unavailable(f"{bank} is unavailable", retry_after_s=RETRY_AFTER_S)
+    for drawer in listed.drawers:
+        if drawer.account == f"{name}@{bank}":
+            return drawer
+    raise NotFound(f"{name}@{bank} is not the open account of a cashier")
+
+
+def _to_row(account: str, change_minor: int, reason: str, row_id: str = "") -> tuple[Kind, Row]:
+    row = Row("@".join(parse_account(account)), abs(change_minor), parse_reason(reason), row_id, is_cash=True)
+    return Kind.DEPOSIT if change_minor > 0 else Kind.WITHDRAWAL, row
+
+
+# -- hand-ins -------------------------------------------------------------------
+
+
+def parse_hand_in(request: pb.HandInCashRequest) -> tuple[Kind, Row]:
+    """Return the deposit or the withdrawal of a hand-in. Raises `InvalidArgument`."""
+    check_field("amount_minor", 0 < abs(request.amount_minor) <= PAYMENT_MAX, "must be an amount other than 0")
+    row_id = f"hand in {'@'.join(parse_account(request.account))} after {request.previous_id}"
+    return _to_row(request.account, request.amount_minor, request.reason, row_id)
+
+
+async def is_handed_in(engine: PaymentEngine, request: pb.HandInCashRequest) -> bool:
+    """Return whether a hand-in has been recorded. Raises `FailedPrecondition` if it has another amount."""
+    _, row = parse_hand_in(request)
+    outcomes = await engine.query(lambda state: load_outcomes(state.store, [row.row_id]))
+    if (outcome := outcomes.get(row.row_id)) and outcome.is_committed:
+        require_same_hand_in(outcome, request)
+        return True
+    return False
+
+
+def require_same_hand_in(decision: Decision, request: pb.HandInCashRequest) -> None:
+    """Raise `FailedPrecondition` if the row ID of a hand-in has been committed with another amount."""
+    transaction = decision.transaction
+    if decision.is_committed and _signed_minor(transaction) != request.amount_minor:
+        raise _overtaken(_signed_minor(transaction), transaction.currency)
+
+
+async def check_hand_in(engine: PaymentEngine, request: pb.HandInCashRequest) -> pb.Drawer:
+    """Return the drawer of a hand-in that has not been recorded. Raises `RpcError` if the hand-in is refused."""
+    drawer = await _find_drawer(engine, request.account)
+    if drawer.last_hand_in.transaction_id != request.previous_id:
+        raise _overtaken(drawer.last_hand_in.amount_minor, drawer.currency)
+    if not drawer.float_minor:
+        raise FailedPrecondition(f"{drawer.account} has no float: deposit the float first")
+    return drawer
+
+
+def _overtaken(amount_minor: int, currency: str) -> FailedPrecondition:
+    return FailedPrecondition(
+        f"the drawer's last hand-in is now one of {format_money(amount_minor, currency)}, which may be the same"
+        f" cash, so nothing was recorded: {_START_AGAIN}"
+    )
+
+
+# -- sizes ----------------------------------------------------------------------
+
+
+def parse_resizing(request: pb.ResizeFloatRequest, currency: str) -> Transaction:
+    """Return the deposit or the withdrawal that goes with a new size. Raises `InvalidArgument`."""
+    key = payment_id_from_request(request.payment_id)
+    check_field("previous_minor", 0 <= request.previous_minor <= PAYMENT_MAX, "must be an amount")
+    check_field("float_minor", 0 < request.float_minor <= PAYMENT_MAX, "must be an amount greater than 0")
+    check_field("float_minor", request.float_minor != request.previous_minor, "must differ from the present size")
+    kind, row = _to_row(request.account, request.float_minor - request.previous_minor, request.reason)
+    # The ID covers the size, so that a decision under it vouches for the size that is then stored.
+    payment_id = file_payment_id("", f"resize {key.hex()} to {request.float_minor}", _RESIZING_MARK)
+    return replace(parse_row(kind, row, currency, request.actor), payment_id=parse_payment_id(payment_id))
+
+
+async def check_resizing(engine: PaymentEngine, request: pb.ResizeFloatRequest) -> pb.Drawer:
+    """Return the drawer of a change that has moved no money yet. Raises `RpcError` if the change is refused."""
+    drawer = await _find_drawer(engine, request.account)
+    if not drawer.is_resizable:
+        raise FailedPrecondition(f"{drawer.account} is not the cashier's first account, so its size is fixed")
+    if drawer.float_minor != request.previous_minor:
+        size = format_money(drawer.float_minor, drawer.currency)
+        raise FailedPrecondition(f"the float of {drawer.account} is now {size}: {_START_AGAIN}")
+    return drawer

@@ -1,0 +1,75 @@
+"""The service that shows the cashiers' drawers, and with which the office records their cash."""
+
+import asyncio
+from functools import partial
+
+from msgspec.structs import replace
+
+from interbank.v1 import cash_pb2 as pb
+from interbank.v1 import cash_pb2_grpc
+from nodes.core.models import BY_OPERATOR, Transaction
+from nodes.core.roles import Role
+from nodes.core.users.registry import Fingerprint
+from nodes.gateway.access import Access
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import parse_name
+from nodes.gateway.services.bulk_funding.funder import Funder
+from nodes.gateway.services.cash import actions, drawers
+from nodes.gateway.services.payments.codec import payment_to_proto
+from nodes.gateway.services.payments.submitter import Submitter, actor_of
+from nodes.gateway.services.proposals.action import after_first_commit, runs
+from nodes.rpc.context import Caller, Context, current_caller
+
+
+class CashService(cash_pb2_grpc.CashServiceServicer):
+    """Implements the CashService of cash.proto."""
+
+    def __init__(self, engine: PaymentEngine, access: Access, submitter: Submitter) -> None:
+        self._engine = engine
+        self._access = access
+        self._submitter = submitter
+        self._funder = Funder(engine, submitter, access.currency)
+        self._resizing_lock = asyncio.Lock()
+
+    async def ListDrawers(self, request: pb.ListDrawersRequest, context: Context) -> pb.ListDrawersResponse:
+        """Return the drawers that the caller may see."""
+        if (principal := current_caller().principal) and principal.role == Role.CUSTOMER:
+            return await drawers.list_drawers(self._engine, principal.user)
+        return await drawers.list_drawers(self._engine, request.user and parse_name(request.user))
+
+    @runs(actions.HAND_IN_CASH)
+    async def HandInCash(self, request: pb.HandInCashRequest, context: Context) -> pb.HandInCashResponse:
+        """Restore a float by the amount that the office has counted."""
+        kind, row = drawers.parse_hand_in(request)
+        if not await drawers.is_handed_in(self._engine, request):
+            await drawers.check_hand_in(self._engine, request)
+        [decision] = await self._funder.order(kind, [row], actor_of(current_caller(), request.actor))
+        drawers.require_same_hand_in(decision, request)
+        return pb.HandInCashResponse(payment=payment_to_proto(decision, BY_OPERATOR))
+
+    @runs(actions.RESIZE_FLOAT)
+    async def ResizeFloat(self, request: pb.ResizeFloatRequest, context: Context) -> pb.ResizeFloatResponse:
+        """Move the difference first, because the bank may decline it, and then store the size."""
+        caller = current_caller()
+        request.actor = actor_of(caller, request.actor)
+        order = drawers.parse_resizing(request, self._access.currency)
+        self._access.registry.require_open()
+        async with self._resizing_lock:  # Two changes must not start from the same size.
+            if not await self._engine.query(lambda state: state.store.load_decisions([order.key])):
+                await drawers.check_resizing(self._engine, request)
+            decision = (await self._submitter.submit(order)).decision
+            if decision.is_committed:
+                with after_first_commit():
+                    await self._engine.query(partial(self._store_size, caller, request, order))
+        return pb.ResizeFloatResponse(payment=payment_to_proto(decision, BY_OPERATOR))
+
+    async def _store_size(
+        self, caller: Caller, request: pb.ResizeFloatRequest, order: Transaction, state: GatewayState
+    ) -> None:
+        name, _ = drawers.parse_account(request.account)
+        old = (await state.store.registry.load_users([name])).get(name)
+        if old and old.merchant and old.merchant.is_cashier and not await actions.is_size_stored(order, state):
+            merchant = replace(old.merchant, float_minor=request.float_minor)
+            new = replace(old, merchant=merchant, fingerprint=Fingerprint(order.payment_id.hex(), ""))
+            await self._access.registry.commit_users(state, caller, (order.actor, order.memo), [(old, new)], {})

@@ -1,0 +1,124 @@
+"""The Drawers screen, on which the office sees the cashiers' cash, records a hand-in and changes a float."""
+
+from collections.abc import Awaitable
+from typing import Annotated
+
+from fastapi import APIRouter, Form, Request, Response
+from pydantic import BaseModel, Field
+
+from interbank import ClientError, NotFound, PermissionDenied, Unauthenticated, Unavailable
+from interbank.deadlines import deadlines
+from interbank.models import new_payment_id
+from interbank.money import PAYMENT_MAX, format_amount
+from interbank.v1 import cash_pb2 as pb
+from interbank.v1.payment_pb2 import Payment
+from nodes.http_server.problems import to_problem
+from nodes.web.base.pages import page, receipt
+from nodes.web.base.sessions import CurrentSession, requires_role_for
+from nodes.web.base.state import CurrentConsole
+from nodes.web.staff.money.accounts import parse_positive_amount
+
+router = APIRouter(prefix="/drawers", dependencies=[requires_role_for("AccountService/ListAccounts")])
+
+
+@router.get("")
+async def list_drawers(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
+    """Show the drawers of all cashiers."""
+    query = pb.ListDrawersRequest()
+    listed = await session.call(console, lambda gateway: gateway.cash.ListDrawers, query, deadlines.slow_call_s)
+    return page(request, "drawers.html.j2", listed=listed)
+
+
+@router.get("/{account}")
+async def show_drawer(
+    request: Request, console: CurrentConsole, session: CurrentSession, account: str, resize: bool = False
+) -> Response:
+    """Show a drawer, with the form that records a hand-in or, with ``resize``, the form that changes the float."""
+    user, _, bank = account.partition("@")
+    listed = await session.call(
+        console, lambda gateway: gateway.cash.ListDrawers, pb.ListDrawersRequest(user=user)
+    )
+    if bank in listed.unavailable_banks:
+        raise Unavailable(f"{bank} is unavailable, so this drawer cannot be shown")
+    if (drawer := next((drawer for drawer in listed.drawers if drawer.account == account), None)) is None:
+        raise NotFound("this is not the open account of a cashier")
+    amount_minor = drawer.float_minor if resize else abs(drawer.cash_minor)
+    amount = format_amount(amount_minor, drawer.currency) if amount_minor else ""
+    context = {"drawer": drawer, "resize": resize, "amount": amount, "payment_id": new_payment_id()}
+    return page(request, "drawers_details.html.j2", 200, **context)
+
+
+class _Order(BaseModel):
+    payment_id: str = ""
+    amount: str = ""
+    reason: str = ""
+
+
+class _HandIn(_Order):
+    previous_id: str = ""
+    is_to_cashier: bool = False
+
+
+class _Resizing(_Order):
+    previous_minor: Annotated[int, Field(ge=0, le=PAYMENT_MAX)] = 0
+
+
+@router.post("/{account}", dependencies=[requires_role_for("CashService/HandInCash")])
+async def hand_in(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    account: str,
+    order: Annotated[_HandIn, Form()],
+) -> Response:
+    """Record a hand-in. It is safe to repeat."""
+
+    async def send() -> Payment:
+        amount_minor = parse_positive_amount(order.amount, console.config.currency)
+        change = pb.HandInCashRequest(account=account, previous_id=order.previous_id, reason=order.reason)
+        change.amount_minor = -amount_minor if order.is_to_cashier else amount_minor
+        done = await session.call(console, lambda gateway: gateway.cash.HandInCash, change, deadlines.attempt_s)
+        return done.payment
+
+    return await _answer(request, send(), order, account, "Recorded the cash of")
+
+
+@router.post("/{account}/float", dependencies=[requires_role_for("CashService/ResizeFloat")])
+async def resize_float(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    account: str,
+    order: Annotated[_Resizing, Form()],
+) -> Response:
+    """Raise or lower a float. It is safe to repeat."""
+
+    async def send() -> Payment:
+        change = pb.ResizeFloatRequest(
+            payment_id=order.payment_id,
+            account=account,
+            previous_minor=order.previous_minor,
+            float_minor=parse_positive_amount(order.amount, console.config.currency),
+            reason=order.reason,
+        )
+        done = await session.call(console, lambda gateway: gateway.cash.ResizeFloat, change, deadlines.attempt_s)
+        return done.payment
+
+    return await _answer(request, send(), order, account, "Changed the float of")
+
+
+async def _answer(
+    request: Request, sending: Awaitable[Payment], order: _Order, account: str, done: str
+) -> Response:
+    """Replace the form with a receipt, or show the error or the decline inside the form."""
+    try:
+        payment = await sending
+    except (Unauthenticated, PermissionDenied):
+        raise
+    except ClientError as error:
+        problem = to_problem(error)
+        context = {"problem": problem, "is_unknown": error.may_have_moved, "payment_id": order.payment_id}
+        return page(request, "accounts_answer.html.j2", problem.status, **context)
+    if payment.reason:
+        return page(request, "accounts_answer.html.j2", 402, declined=payment, payment_id=new_payment_id())
+    return receipt(request, "drawers_receipt.html.j2", title=f"{done} {account}", account=account, payment=payment)
