@@ -330,6 +330,8 @@ class _RemoteReader:
             windows=windows,
             files=[each for page in state for each in page.files],
             bank_transfers=[*{row.id: row for page in state for row in page.bank_transfers}.values()],
+            real_accounts=[row for page in state for row in page.real_accounts],
+            corrections=[*{row.id: row for page in state for row in page.corrections}.values()],
             count=self.count,
             find_earlier=self._find_earlier,
         )

@@ -22,6 +22,7 @@ from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import audit_pb2_grpc
 from interbank.v1.bank_pb2 import BankSnapshot
 from nodes.core.closed_loop.bank_transfers import BankTransfer
+from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.heuristic import Resolution
 from nodes.core.history.records import CHAIN_PAGE, RECORDS_PAGE, Recovery, RegisteredFile, SummaryPage
 from nodes.core.ledger import Account, Hold
@@ -77,6 +78,8 @@ class StatePage(Record, frozen=True):
     webhook_endpoints: Sequence[Endpoint] = ()
     truncations: Sequence[Truncation] = ()
     bank_transfers: Sequence[BankTransfer] = ()
+    real_accounts: Sequence[RealAccount] = ()
+    corrections: Sequence[Correction] = ()
 
 
 class SnapshotExpired(Exception):
@@ -170,6 +173,9 @@ class GatewayAuditService(_AuditService[GatewayStore]):
         async def read(state: _NodeState[GatewayStore]) -> StatePage:
             store, registry = state.store, state.store.registry
             store.discard_cache()
+            real_accounts = store.tables.real_accounts
+            accounts = await real_accounts.read_rows() if request.include_passwords else []
+            corrections = [row for account in accounts for row in await real_accounts.corrections(account.iban)]
             return StatePage(
                 contradictions=(await store.contradictions())[rows],
                 resolutions=(await store.resolutions())[rows],
@@ -189,6 +195,8 @@ class GatewayAuditService(_AuditService[GatewayStore]):
                 bank_transfers=await store.tables.bank_transfers.read_rows(start, RECORDS_PAGE)
                 if request.include_passwords
                 else [],
+                real_accounts=accounts[rows],
+                corrections=corrections[rows],
             )
 
         if request.include_passwords:

@@ -4,11 +4,16 @@ A transfer's record has no time, and no hash chain covers it. After a step back,
 that a transfer was recorded in time: a backup from before the chosen moment, and a decision on its deposit. All
 other records are dropped, because a thief may have forged or dismissed them. Uploading the statements again brings
 the real transfers back, and credits none of them twice, because a transfer's ID is the key of its deposit.
+
+The accounts and their corrections are the backup's. A record that only its deposit has kept is not counted until
+an upload contains it again, so that upload continues the backup's balance.
 """
+
+from collections import Counter
 
 from msgspec.structs import replace
 
-from nodes.core.closed_loop.bank_transfers import BankTransfer, State, state_of
+from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition, State, state_of
 from nodes.core.models import Decision
 from nodes.gateway.services.bulk_funding.attempts import load_outcomes
 from nodes.storage.gateway_tables import BANK_TRANSFER, save_bank_transfers
@@ -18,7 +23,7 @@ from nodes.storage.interface import GatewayStore
 async def take_bank_transfers_back(store: GatewayStore, latest: GatewayStore) -> tuple[list[BankTransfer], str]:
     """Add the transfers of ``latest`` whose deposits were decided in ``store``, which has the backup's transfers.
 
-    Without its record, a credited transfer would be credited again from an export that describes it differently.
+    Without its record, a transfer that release 3.1 has credited would be credited again from another export.
     Returns the transfers that are dismissed only in ``latest``, and the earliest booking date of a transfer that
     is dropped, or "".
     """
@@ -41,22 +46,49 @@ async def take_bank_transfers_back(store: GatewayStore, latest: GatewayStore) ->
 
 def _take_back(then: BankTransfer | None, now: BankTransfer, outcome: Decision) -> BankTransfer:
     # The ID is a hash of what describes the transfer, so a thief can have changed only the marks.
-    kept = then or replace(now, is_reversal=False, is_reversed=False, is_dismissed=False)
+    kept = then or replace(
+        now,
+        is_reversal=False,
+        is_reversed=False,
+        is_dismissed=False,
+        is_counted=False,
+        disposition=Disposition.UNSPECIFIED,
+    )
     if outcome.is_committed:
-        return kept.close()
+        return kept.close(outcome)
     # The money of a declined transfer may really have been sent back, so no upload may credit it unasked.
     is_doubtful = (now.is_dismissed or now.is_reversed) and not (kept.is_dismissed or kept.is_reversed)
     return replace(kept, is_possible_duplicate=True) if is_doubtful else kept
 
 
 async def reopen_bank_transfers(store: GatewayStore) -> None:
-    """Return each transfer whose deposit is not in ``store`` to the unmatched list, unless it was dismissed."""
+    """Return each credit whose deposit is not in ``store`` to the unmatched list, unless it was dismissed.
+
+    Also compute each account's balance again, because a backup may have been read during an import.
+    """
+    accounts = {account.iban: account for account in await store.tables.real_accounts.read_rows()}
+    counted_minor = Counter[str]()
     async for change in store.tables.snapshot([BANK_TRANSFER]):
-        closed = [transfer for transfer in change.rows if not transfer.is_open]
-        outcomes = await load_outcomes(store, [transfer.row_id for transfer in closed])
-        if reopened := [
-            replace(transfer, is_open=True)
-            for transfer in closed
-            if state_of(transfer, outcomes.get(transfer.row_id)) not in (State.CREDITED, State.DISMISSED)
-        ]:
-            await store.commit(save_bank_transfers(reopened))
+        outcomes = await load_outcomes(
+            store, [row.row_id for row in change.rows if row.is_credit and not row.is_open]
+        )
+        rows = [_reopen(row, outcomes.get(row.row_id)) for row in change.rows]
+        rows = [row if row.iban in accounts else replace(row, is_counted=False) for row in rows]
+        for row in rows:
+            counted_minor[row.iban] += row.signed_minor if row.is_counted else 0
+        if changed := [row for row, earlier in zip(rows, change.rows, strict=True) if row != earlier]:
+            await store.commit(save_bank_transfers(changed))
+    for iban, account in accounts.items():
+        corrections = await store.tables.real_accounts.corrections(iban)
+        corrected_minor = sum(correction.amount_minor for correction in corrections if not correction.is_filled)
+        balance_minor = account.opening_minor + counted_minor[iban] + corrected_minor
+        if balance_minor != account.balance_minor:
+            await store.commit(save_bank_transfers((), [replace(account, balance_minor=balance_minor)]))
+
+
+def _reopen(transfer: BankTransfer, outcome: Decision | None) -> BankTransfer:
+    if transfer.is_open:
+        return transfer
+    if state_of(transfer, outcome) in (State.CREDITED, State.DISMISSED, State.DEBIT):
+        return transfer.close(outcome)  # A rescued deposit has a new sequence number.
+    return replace(transfer, is_open=True, credited_sequence=0)

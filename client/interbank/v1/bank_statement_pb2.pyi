@@ -110,10 +110,10 @@ class _BankTransferStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapp
     BANK_TRANSFER_STATE_DISMISSED: _BankTransferState.ValueType  # 6
     """An operator has decided that the transfer is not to be credited."""
     BANK_TRANSFER_STATE_DEBIT: _BankTransferState.ValueType  # 7
-    """The entry is a debit, and is never credited."""
+    """The entry is a debit that needs no attention, which includes the reversal of a credit that was not deposited."""
     BANK_TRANSFER_STATE_REVERSAL: _BankTransferState.ValueType  # 8
     """The entry is a reversal or a return, and is never credited. It stays in the unmatched list until it is
-    dismissed, unless it takes back a credit that was never deposited.
+    dismissed.
     """
     BANK_TRANSFER_STATE_PENDING: _BankTransferState.ValueType  # 9
     """The entry is not booked yet. A later statement may contain it again."""
@@ -147,10 +147,10 @@ BANK_TRANSFER_STATE_POSSIBLE_DUPLICATE: BankTransferState.ValueType  # 5
 BANK_TRANSFER_STATE_DISMISSED: BankTransferState.ValueType  # 6
 """An operator has decided that the transfer is not to be credited."""
 BANK_TRANSFER_STATE_DEBIT: BankTransferState.ValueType  # 7
-"""The entry is a debit, and is never credited."""
+"""The entry is a debit that needs no attention, which includes the reversal of a credit that was not deposited."""
 BANK_TRANSFER_STATE_REVERSAL: BankTransferState.ValueType  # 8
 """The entry is a reversal or a return, and is never credited. It stays in the unmatched list until it is
-dismissed, unless it takes back a credit that was never deposited.
+dismissed.
 """
 BANK_TRANSFER_STATE_PENDING: BankTransferState.ValueType  # 9
 """The entry is not booked yet. A later statement may contain it again."""

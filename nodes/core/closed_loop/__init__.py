@@ -1,5 +1,6 @@
 """The rules of a closed loop, such as a campus or a festival.
 
 - Money enters and leaves in `batches`, or by `bank_transfers` that carry a member's `top_up` reference.
+- Those transfers arrive on `statements`, each of which must continue the `real_account`.
 - `figures` defines sales, top-ups and members, and `short_references` are the six digits on a receipt.
 """

@@ -1,37 +1,21 @@
-"""Recognizes the transfers on the statements of a real bank account, so that each is credited at most once.
+"""The recorded entries of a real bank account, and what becomes of each (`nodes.core.closed_loop.statements`).
 
-A bank's own reference may be missing or repeated, and statements overlap. The ID of a transfer is therefore a hash
-of the IBAN, the booking date, the direction, the money, the bank's reference, the text, and the transfer's number
-among the equal ones on its statement. The ID is the idempotency key of the deposit, so it must never change.
-
-Another export may describe a transfer differently, which gives it another ID. A transfer with an unknown ID is
-therefore compared with the *absent* transfers, which are recorded for its date but are not on its statement:
-
-    If the transfer                                                     then it is
-    differs from an absent one only by a missing bank reference         that transfer
-    shares a bank reference and a member's reference with one           that transfer
-    has the amount of an absent one, and is not another member's        a possible duplicate
-    has the amount and the bank reference of another member's           a possible duplicate
-    may be a part of an absent one, or the sum of several               a possible duplicate
-    is anything else                                                    new
-
-A statement that begins in the middle of a day restarts the numbering, so a known ID may belong to a second, equal
-transfer. `_continues_day` detects that, unless the statement has nothing else that is new on that day.
+An entry's ID is a hash of the IBAN, the booking date, the money, the member's reference, and the entry's number
+among those that are equal in all of these. The ID is the idempotency key of the deposit, so the derivation must
+never change. Texts and the bank's own references are left out, because they differ between exports.
 """
 
 import unicodedata
-from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from enum import IntEnum
-from functools import lru_cache
 from hashlib import sha256
-from itertools import accumulate, count
+from itertools import count
 
 from msgspec import json
 from msgspec.structs import replace
 
 from nodes.core.closed_loop.batches import PASSING_REASONS, account_of
-from nodes.core.closed_loop.top_up import find_references
 from nodes.core.models import Decision, Record
 
 _NO_BANK_REFERENCE = "notprovided", "nonref"
@@ -78,6 +62,8 @@ class StatementEntry(Record, frozen=True):
     text: str = ""
     counterparty: str = ""
     is_return: bool = False
+    reference: str = ""
+    """The member's reference in the text, or an empty string if the text has none or several."""
 
     @property
     def undoes_transfer(self) -> bool:
@@ -85,17 +71,8 @@ class StatementEntry(Record, frozen=True):
         return self.is_reversal or self.is_return
 
 
-class Statement(Record, frozen=True):
-    """The entries of the real account ``iban``, which belongs to ``bank``. ``currency`` is the cluster's."""
-
-    iban: str
-    bank: str
-    currency: str
-    entries: Sequence[StatementEntry]
-
-
 class BankTransfer(Record, frozen=True):
-    """A booked credit or reversal. Only the decisions under its `row_id` say whether it has been credited."""
+    """A booked entry. Only the decisions under its `row_id` say whether it has been credited."""
 
     id: str
     iban: str
@@ -107,23 +84,23 @@ class BankTransfer(Record, frozen=True):
     is_reversal: bool
     bank_reference: str
     text_digest: str
+    """Only release 3.1 wrote this field, so it marks the records whose IDs were derived from their texts."""
     reference: str
-    """The member's reference in the text, or an empty string if the text has none or several."""
     account: str = ""
     """The one account that has ``reference``, if there is one. Staff may credit another."""
     is_foreign: bool = False
     """True if ``currency`` is not the cluster's."""
     is_possible_duplicate: bool = False
     is_reversed: bool = False
-    """True for a credit and for the reversal that takes it back, once the two have been paired.
-
-    It is also true for a returned payout, which has no other half to wait for.
-    """
+    """True for a credit and for the reversal that takes it back, once the two have been paired."""
     is_dismissed: bool = False
     is_open: bool = True
-    """False once the transfer is known to be credited or dismissed. It only keeps the unmatched list fast."""
+    """False once the entry is known to be credited or dismissed, and for a debit that needs no attention."""
     text: str = ""
-    """Personal data, like ``counterparty``. Both are stored only while staff need them to resolve the transfer."""
+    """Personal data, like ``counterparty``. Both are stored only while staff need them to resolve the transfer.
+
+    An ordinary debit keeps its text, which the bank or the staff wrote, so that the reconciliation can show it.
+    """
     counterparty: str = ""
     is_counted: bool = False
     """True if the entry is part of its `RealAccount`'s balance.
@@ -144,14 +121,11 @@ class BankTransfer(Record, frozen=True):
         """The idempotency key of the transfer's deposit (`nodes.core.closed_loop.batches.Row`)."""
         return f"transfer {self.id}"
 
-    @property
-    def is_returned_payout(self) -> bool:
-        """Whether this is a credit that is marked only as a return. It has the ID of an ordinary credit."""
-        return self.is_credit and self.is_reversal and self.is_reversed
-
-    def close(self) -> "BankTransfer":
-        """Return the record that remains of a resolved transfer."""
-        return replace(self, is_open=False, text="", counterparty="")
+    def close(self, outcome: Decision | None = None) -> "BankTransfer":
+        """Return the record that remains of a resolved entry. ``outcome`` is as for `state_of`."""
+        sequence = outcome.sequence if outcome and outcome.is_committed else 0
+        text = "" if self.is_credit or self.is_reversal else self.text
+        return replace(self, is_open=False, text=text, counterparty="", credited_sequence=sequence)
 
 
 def state_of(transfer: BankTransfer, outcome: Decision | None) -> State:
@@ -159,6 +133,7 @@ def state_of(transfer: BankTransfer, outcome: Decision | None) -> State:
     states = (
         (outcome and outcome.is_committed, State.CREDITED),
         (transfer.is_dismissed, State.DISMISSED),
+        (not (transfer.is_credit or transfer.is_open), State.DEBIT),
         (transfer.is_foreign, State.FOREIGN_CURRENCY),
         (transfer.is_reversal, State.REVERSAL),
         (transfer.is_reversed, State.REVERSED),
@@ -184,37 +159,38 @@ def _is_assigned_elsewhere(transfer: BankTransfer, deposit: Decision) -> bool:
     return account_of(deposit.transaction) != transfer.account
 
 
-def state_if_ignored(entry: StatementEntry) -> State | None:
-    """Return the state of an entry that is never recorded, or None if the entry is a `BankTransfer`."""
-    if not entry.is_booked:
-        return State.PENDING
-    return None if entry.is_credit or entry.undoes_transfer else State.DEBIT
-
-
-def identify(statement: Statement, recorded: Collection[BankTransfer]) -> list[BankTransfer | None]:
-    """Return the transfer of each entry, or None for an entry that is never recorded. The IDs are distinct.
-
-    ``recorded`` must include the account's recorded transfers of the statement's dates. A recorded transfer is
-    returned as it is, unless it is unresolved and the statement shows that it is a returned payout.
-    """
-    stated = dict(_number_entries(statement))
-    positions, earlier = defaultdict(list), defaultdict(list)
-    for position, transfer in stated.items():
-        positions[_group_of(transfer)].append(position)
-    for transfer in recorded:
-        earlier[_group_of(transfer)].append(transfer)
-    first_date = min((transfer.booking_date for transfer in stated.values()), default="")
-    found: dict[int, BankTransfer] = {}
-    for group, members in positions.items():
-        day = [stated[position] for position in members]
-        found.update(zip(members, _compare(day, earlier[group], is_first=group[0] == first_date), strict=True))
-    for position, transfer in found.items():
-        if transfer.is_open and stated[position].is_returned_payout:
-            found[position] = replace(transfer, is_reversal=True, is_reversed=True)
-    return [found.get(position) for position in range(len(statement.entries))]
-
-
 # -- identity -------------------------------------------------------------------
+
+
+def transfer_of(entry: StatementEntry, iban: str, bank: str, currency: str) -> BankTransfer:
+    """Return the record of a booked entry, without an ID. ``currency`` is the cluster's."""
+    return BankTransfer(
+        "",
+        iban,
+        bank,
+        entry.booking_date,
+        entry.amount_minor,
+        entry.currency,
+        entry.is_credit,
+        entry.undoes_transfer,
+        entry.bank_reference,
+        text_digest="",
+        reference=entry.reference,
+        is_foreign=entry.currency != currency,
+        is_open=entry.is_credit or entry.undoes_transfer,
+        text=entry.text,
+        counterparty=entry.counterparty,
+    )
+
+
+def key_of(transfer: BankTransfer) -> tuple[str, bool, int, str, str]:
+    """Return what equal entries of an account have in common. The member's reference comes last."""
+    return transfer.booking_date, transfer.is_credit, transfer.amount_minor, transfer.currency, transfer.reference
+
+
+def digest(*values: object) -> str:
+    """Return the ID that is derived from ``values``."""
+    return sha256(json.encode(values)).hexdigest()[:32]
 
 
 def _fold(text: str) -> str:
@@ -222,188 +198,154 @@ def _fold(text: str) -> str:
     return "".join(unicodedata.normalize("NFKC", text).casefold().split())
 
 
-def _hash(*values: object) -> str:
-    return sha256(json.encode(values)).hexdigest()[:32]
-
-
 def _bank_key(transfer: BankTransfer) -> str:
-    return _fold_bank_reference(transfer.bank_reference)
+    return "" if (folded := _fold(transfer.bank_reference)) in _NO_BANK_REFERENCE else folded
 
 
-@lru_cache(maxsize=16384)  # Every pair of a day's transfers may be compared.
-def _fold_bank_reference(text: str) -> str:
-    return "" if (folded := _fold(text)) in _NO_BANK_REFERENCE else folded
-
-
-def _group_of(transfer: BankTransfer) -> tuple[str, bool, bool, str]:
-    is_reversal = transfer.is_reversal and not transfer.is_returned_payout
-    return transfer.booking_date, transfer.is_credit, is_reversal, transfer.currency
-
-
-def _derive_id(transfer: BankTransfer, number: int) -> str:
-    content = transfer.amount_minor, _bank_key(transfer), transfer.text_digest
-    return _hash(transfer.iban, *_group_of(transfer), *content, number)
-
-
-def _number_entries(statement: Statement) -> Iterator[tuple[int, BankTransfer]]:
-    equals = Counter[str]()
-    for position, entry in enumerate(statement.entries):
-        if state_if_ignored(entry):
-            continue
-        references = find_references(entry.text)
-        transfer = BankTransfer(
-            "",
-            statement.iban,
-            statement.bank,
-            entry.booking_date,
-            entry.amount_minor,
-            entry.currency,
-            entry.is_credit,
-            entry.undoes_transfer,
-            entry.bank_reference,
-            text_digest=_hash(_fold(entry.text)),
-            reference=references.pop() if len(references) == 1 else "",
-            is_foreign=entry.currency != statement.currency,
-            is_reversed=entry.is_credit and entry.is_return and not entry.is_reversal,
-            text=entry.text,
-            counterparty=entry.counterparty,
-        )
-        equals[content := _derive_id(transfer, 0)] += 1
-        yield position, replace(transfer, id=_derive_id(transfer, equals[content]))
-
-
-# -- other descriptions of the same transfer --------------------------------------
-
-
-def _compare(
-    stated: Sequence[BankTransfer], recorded: Sequence[BankTransfer], *, is_first: bool
+def pair_entries(
+    stated: Sequence[BankTransfer], recorded: Iterable[BankTransfer], *, is_loose: bool = False
 ) -> list[BankTransfer]:
-    """Apply the module's table to the transfers of one date. ``is_first`` says that the statement begins on it."""
-    absent = {transfer.id: transfer for transfer in recorded}
-    known = {transfer.id: absent.pop(transfer.id) for transfer in stated if transfer.id in absent}
-    for transfer in stated:
-        if transfer.id not in known:
-            same = next((other for other in absent.values() if _is_same(transfer, other)), None)
-            if same:
-                known[transfer.id] = absent.pop(same.id)
-    new = [transfer for transfer in stated if transfer.id not in known]
-    others = [other for other in absent.values() if not (other.is_possible_duplicate and other.is_dismissed)]
-    doubtful = _find_doubtful(new, others)
-    if is_first and len(doubtful) < len(new) and _continues_day(stated, known.keys(), doubtful, others):
-        known |= _renumber(stated, known, recorded)
+    """Replace each of the ``stated`` entries that is known with its record. The new ones remain without IDs.
+
+    If ``is_loose``, and for the records of release 3.1, a missing reference equals any other.
+    """
+    ranked = sorted(recorded, key=lambda it: (not it.is_counted, it.is_possible_duplicate, it.is_dismissed, it.id))
+    left, known = {transfer.id: transfer for transfer in ranked}, dict[int, BankTransfer]()
+
+    def pair_by(trait: Callable[[BankTransfer], object]) -> list[BankTransfer]:
+        candidates, paired = defaultdict[object, deque[str]](deque), []
+        for transfer in left.values():
+            candidates[key_of(transfer), trait(transfer)].append(transfer.id)
+        for index, transfer in enumerate(stated if left else ()):
+            value = "" if index in known else trait(transfer)
+            if value != "" and (ids := candidates.get((key_of(transfer), value))):
+                known[index] = left.pop(ids.popleft())
+                paired.append(transfer)
+        return paired
+
+    # These traits never decide how many entries are new, but only which of several equal ones.
+    pair_by(_bank_key)
+    pair_by(lambda transfer: _fold(transfer.counterparty))
+    guessed = pair_by(lambda transfer: transfer.is_reversal) + pair_by(lambda _: None)
+    similar = defaultdict[object, list[BankTransfer]](list)
+    for transfer in left.values():
+        if is_loose or transfer.text_digest:
+            similar[key_of(transfer)[:-1]].append(transfer)
+    for index, transfer in enumerate(stated if similar else ()):
+        others = [] if index in known else similar[key_of(transfer)[:-1]]
+        if other := next((other for other in others if not (other.reference and transfer.reference)), None):
+            known[index] = other
+            others.remove(other)
     return [
-        known.get(transfer.id) or replace(transfer, is_possible_duplicate=transfer.id in doubtful)
-        for transfer in stated
+        _update(known[index], transfer) if index in known else transfer
+        for index, transfer in enumerate(doubt_equals(stated, guessed))
     ]
 
 
-def _is_same(one: BankTransfer, other: BankTransfer) -> bool:
-    if one.amount_minor != other.amount_minor:
-        return False
-    if one.text_digest == other.text_digest:
-        return bool(_bank_key(one)) != bool(_bank_key(other))
-    return bool(one.reference) and one.reference == other.reference and _share_bank_reference(one, other)
+def _update(record: BankTransfer, stated: BankTransfer) -> BankTransfer:
+    """Mark an unresolved record as a reversal, if only a later export says that it is one."""
+    if stated.is_reversal and not record.is_reversal and (record.is_open or not record.is_credit):
+        return replace(record, is_reversal=True, is_open=True)
+    return record
 
 
-def _share_bank_reference(one: BankTransfer, other: BankTransfer) -> bool:
-    return one.bank_reference == other.bank_reference and bool(_bank_key(one))
+def doubt_equals(transfers: Sequence[BankTransfer], guessed: Iterable[BankTransfer]) -> list[BankTransfer]:
+    """Mark the credits without a reference that may have been mistaken for another payer's equal one.
 
-
-def _may_overlap(one: BankTransfer, other: BankTransfer) -> bool:
-    """Return False if the references show that two transfers are different members' money."""
-    if one.reference and other.reference and one.reference != other.reference:
-        # A batch may show the text of only one of its transfers, and a forger may have replaced the reference.
-        return _share_bank_reference(one, other)
-    return True
-
-
-def _find_doubtful(new: Sequence[BankTransfer], absent: Sequence[BankTransfer]) -> set[str]:
-    """Return the IDs of the ``new`` transfers whose money may be among the ``absent`` ones."""
-    doubtful = set()
-    for transfer in new:
-        parts = (
-            other.amount_minor
-            for other in absent
-            if other.amount_minor <= transfer.amount_minor and _may_overlap(transfer, other)
-        )
-        if any(total >= transfer.amount_minor for total in accumulate(parts)):
-            doubtful.add(transfer.id)
-    # The transfers of a batch follow each other.
-    totals = [0, *accumulate(transfer.amount_minor for transfer in new)]
-    ends = {total: end for end, total in enumerate(totals)}
-    for batch in absent:
-        for start, total in enumerate(totals):
-            if (end := ends.get(total + batch.amount_minor, 0)) > start + 1:
-                run = new[start:end]
-                if any(_may_overlap(transfer, batch) for transfer in run):
-                    doubtful.update(transfer.id for transfer in run)
-    return doubtful
-
-
-def _continues_day(
-    stated: Sequence[BankTransfer],
-    known: Collection[str],
-    doubtful: Collection[str],
-    absent: Sequence[BankTransfer],
-) -> bool:
-    """Return whether a statement with new transfers seems to begin where an earlier one of that day has ended."""
-    overlaps = all(transfer.id in known for transfer in stated[:2])
-    absent_minor = sum(transfer.amount_minor for transfer in absent if not transfer.is_possible_duplicate)
-    return not overlaps and absent_minor > sum(
-        transfer.amount_minor for transfer in stated if transfer.id in doubtful
-    )
-
-
-def _renumber(
-    stated: Sequence[BankTransfer], known: dict[str, BankTransfer], recorded: Sequence[BankTransfer]
-) -> dict[str, BankTransfer]:
-    """Return a possible duplicate for each of the ``known`` transfers that no bank reference confirms.
-
-    It gets the ID that a statement of the whole day would give to a second transfer.
+    Nothing shows that the ``guessed`` entries, and not their equals, are the ones that staff have seen before.
     """
-    used, renumbered = {transfer.id for transfer in recorded}, {}
-    used.update(transfer.id for transfer in stated if transfer.id not in known)
-    for transfer in stated:
-        if transfer.id in known and not (_bank_key(transfer) and _bank_key(known[transfer.id])):
-            unused = next(found for number in count(1) if (found := _derive_id(transfer, number)) not in used)
-            used.add(unused)
-            renumbered[transfer.id] = replace(transfer, id=unused, is_possible_duplicate=True)
-    return renumbered
+    payers = defaultdict[object, set[str]](set)
+    for transfer in guessed:
+        if transfer.is_credit and not transfer.reference:
+            payers[key_of(transfer)].add(_fold(transfer.counterparty))
+    return [
+        replace(it, is_possible_duplicate=True)
+        if key_of(it) in payers and payers[key_of(it)] != {_fold(it.counterparty)}
+        else it
+        for it in transfers
+    ]
+
+
+def number_entries(transfers: Sequence[BankTransfer], used_ids: Collection[str]) -> list[BankTransfer]:
+    """Give each entry without an ID the first one that is free. The order of the export does not matter."""
+    numbers, numbered = defaultdict[object, Iterator[int]](lambda: count(1)), list(transfers)
+    new = [
+        (it.is_reversal, _fold(it.counterparty), _bank_key(it), index)
+        for index, it in enumerate(transfers)
+        if not it.id
+    ]
+    for *_, index in sorted(new):
+        transfer = transfers[index]
+        ids = (digest(transfer.iban, *key_of(transfer), number) for number in numbers[key_of(transfer)])
+        numbered[index] = replace(transfer, id=next(found for found in ids if found not in used_ids))
+    return numbered
+
+
+def derive_legacy_records(
+    entries: Iterable[StatementEntry], iban: str, bank: str, currency: str
+) -> Iterator[BankTransfer]:
+    """Yield the records that release 3.1 made of a statement's credits, whose IDs its deposits still have."""
+    equals = Counter[object]()
+    for entry in entries:
+        if entry.is_booked and entry.is_credit and not entry.undoes_transfer:
+            transfer = replace(transfer_of(entry, iban, bank, currency), text_digest=digest(_fold(entry.text)))
+            group = iban, entry.booking_date, True, False, entry.currency
+            equals[content := (*group, entry.amount_minor, _bank_key(transfer), transfer.text_digest)] += 1
+            yield replace(transfer, id=digest(*content, equals[content]))
 
 
 # -- reversals ------------------------------------------------------------------
 
 
-def find_reversed(
-    statement: Statement, transfers: Sequence[BankTransfer | None], recorded: Collection[BankTransfer]
-) -> set[str]:
-    """Pair the reversals with the credits that they seem to take back, and return the IDs of the new pairs.
+def find_reversed(transfers: Iterable[BankTransfer], new_ids: Collection[str]) -> dict[str, str]:
+    """Pair the debits that are reversals with the credits that they seem to take back. Returns the new pairs' IDs.
 
-    ``transfers`` is the result of `identify`. Either half of a pair may be among the ``recorded`` transfers
-    instead, and the credit may already have been deposited. An equal bank reference decides, and otherwise the
-    last unresolved credit is chosen, so that no more money is credited than the real account has kept.
+    An equal bank reference decides. Otherwise, a credit that staff have sent back is chosen, or else one that is
+    not deposited, so that no more money is credited than the real account has kept. Among those, a credit that is
+    already waiting for staff comes before one of the ``new_ids``, which may be the member's next transfer.
     """
-    stated = [
-        replace(transfer, text=entry.text, counterparty=entry.counterparty)
-        for transfer, entry in zip(transfers, statement.entries, strict=True)
-        if transfer
-    ]
-    reversals, by_amount, found = list[BankTransfer](), defaultdict[int, list[BankTransfer]](list), set[str]()
-    for transfer in {transfer.id: transfer for transfer in (*recorded, *stated)}.values():
-        if not (transfer.is_reversed or transfer.is_foreign or (transfer.is_reversal and transfer.is_credit)):
-            folded = replace(transfer, counterparty=_fold(transfer.counterparty))
-            (reversals if transfer.is_reversal else by_amount[transfer.amount_minor]).append(folded)
-    for reversal in reversals:
-        ranked = [
-            (_share_bank_reference(credit, reversal), credit.is_open, credit.booking_date, position, credit.id)
-            for position, credit in enumerate(by_amount[reversal.amount_minor])
-            if credit.booking_date <= reversal.booking_date
-            and credit.id not in found
-            and _have_same_payer(credit, reversal)
-        ]
-        if ranked:
-            found |= {reversal.id, max(ranked)[-1]}
-    return found
+    by_amount, pairs = defaultdict[int, list[BankTransfer]](list), dict[str, str]()
+    for transfer in transfers:
+        if not (transfer.is_reversed or transfer.is_foreign):
+            by_amount[transfer.amount_minor].append(transfer)
+    for group in by_amount.values():
+        if not (reversals := [it for it in group if it.is_reversal and not it.is_credit]):
+            continue
+        unpaired = {it.id: _with_folded_names(it) for it in group if it.is_credit and not it.is_reversal}
+        # An ordinary debit may already be the money that staff sent back.
+        repaid_through = max((it.booking_date for it in group if not (it.is_credit or it.is_reversal)), default="")
+        for reversal in sorted(map(_with_folded_names, reversals), key=lambda it: (it.booking_date, it.id)):
+            ranked = []
+            for credit in unpaired.values():
+                is_sent_back = (
+                    credit.disposition is Disposition.SENT_BACK
+                    and credit.booking_date > repaid_through
+                    and reversal.reference in ("", credit.reference)
+                )
+                if _may_precede(credit, reversal) and (is_sent_back or _have_same_payer(credit, reversal)):
+                    is_waiting = credit.is_open and credit.id not in new_ids
+                    is_sent_back |= credit.is_dismissed and not credit.disposition  # Release 3.1 did not ask why.
+                    rank = _share_bank_reference(credit, reversal), is_sent_back, is_waiting, credit.is_open
+                    ranked.append((*rank, credit.booking_date, credit.id))
+            if ranked:
+                pairs[reversal.id] = unpaired.pop(max(ranked)[-1]).id
+    return pairs
+
+
+def _with_folded_names(transfer: BankTransfer) -> BankTransfer:
+    names = {"counterparty": _fold(transfer.counterparty), "text": _fold(transfer.text)}
+    return replace(transfer, bank_reference=_bank_key(transfer), **names)
+
+
+def _may_precede(credit: BankTransfer, reversal: BankTransfer) -> bool:
+    # Once staff have dealt with a reversal, a credit that appears later on its day is the member's next transfer.
+    if credit.booking_date == reversal.booking_date:
+        return not reversal.is_dismissed
+    return credit.booking_date < reversal.booking_date
+
+
+def _share_bank_reference(one: BankTransfer, other: BankTransfer) -> bool:
+    return bool(one.bank_reference) and one.bank_reference == other.bank_reference
 
 
 def _have_same_payer(one: BankTransfer, other: BankTransfer) -> bool:
@@ -411,4 +353,4 @@ def _have_same_payer(one: BankTransfer, other: BankTransfer) -> bool:
         return one.reference == other.reference
     if one.counterparty and other.counterparty:
         return one.counterparty == other.counterparty
-    return _share_bank_reference(one, other) or (bool(one.text) and one.text_digest == other.text_digest)
+    return _share_bank_reference(one, other) or (bool(one.text) and one.text == other.text)

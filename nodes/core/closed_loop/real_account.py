@@ -4,6 +4,8 @@ The balance always equals the opening balance, plus the counted entries, plus th
 Dates are written ``YYYY-MM-DD``, and amounts are signed.
 """
 
+from datetime import date
+
 from nodes.core.models import Record
 
 
@@ -34,3 +36,9 @@ class Correction(Record, frozen=True):
     """The first day on which the entries that explain the amount may have been booked."""
     is_filled: bool = False
     """True once a later statement has supplied those entries. The correction then no longer counts."""
+
+
+def add_days(day: str, days: int) -> str:
+    """Return the date ``days`` after ``day``, within the limits of the calendar."""
+    ordinal = date.fromisoformat(day).toordinal() + days
+    return date.fromordinal(min(max(1, ordinal), date.max.toordinal())).isoformat()

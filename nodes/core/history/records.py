@@ -16,6 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from nodes.core.closed_loop.bank_transfers import BankTransfer
+from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.heuristic import Resolution
 from nodes.core.history.hash_chain import HASH_BYTES, ChainHead, PeerCheckpoint, genesis_head
 from nodes.core.ledger import Account, Entry, Hold
@@ -236,6 +237,8 @@ class GatewayRecords(Struct, frozen=True):
     windows: Sequence[Window] = ()
     files: Sequence[RegisteredFile] = ()
     bank_transfers: Sequence[BankTransfer] = ()
+    real_accounts: Sequence[RealAccount] = ()
+    corrections: Sequence[Correction] = ()
     position: LogPosition = LogPosition()
     """The database's position in the commit log.
 

@@ -15,6 +15,15 @@ def transfer(user="alice", amount_minor=20, day=5, **fields):
     return usual | {"text": f"for lunch {reference_of(f'{user}@HDFC')}"} | fields
 
 
+def statement_of(*entries, opening_minor=0, **fields):
+    """Return the fields of a statement that adds up. ``fields`` replace those of its only part."""
+    booked = [entry for entry in entries if entry["is_booked"] and entry["currency"] == "INR"]
+    total_minor = sum(entry["amount_minor"] * (1 if entry["is_credit"] else -1) for entry in booked)
+    part = {"name": "statement.xml", "entry_count": len(entries), "currency": "INR"}
+    part |= {"opening_balance_minor": opening_minor, "closing_balance_minor": opening_minor + total_minor}
+    return {"iban": IBAN, "entries": entries, "parts": [part | fields]}
+
+
 async def give_iban(state):
     """Make `IBAN` the real account of HDFC."""
     settings = await state.store.registry.newest_banks()

@@ -4,6 +4,7 @@ A description is logged, so payers' names and texts appear only in the steps.
 """
 
 from collections.abc import Sequence
+from functools import partial
 
 from interbank.money import format_money
 from interbank.names import split_account
@@ -11,15 +12,16 @@ from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1 import proposal_pb2
 from interbank.v1.proposal_pb2 import ProposalStep
 from nodes.bank_statements.transfers import count_and_total, describe_retries, describe_state, fingerprint
-from nodes.core.closed_loop.bank_transfers import State
-from nodes.core.closed_loop.batches import describe_largest, is_final_decline
+from nodes.core.closed_loop.bank_transfers import Disposition, State
+from nodes.core.closed_loop.batches import describe_largest, is_final_decline, limit
 from nodes.core.closed_loop.batches import shorten as list_some
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
 from nodes.gateway.registry.people import read_owner_names
-from nodes.gateway.services.bank_statements.codec import shorten
+from nodes.gateway.services.bank_statements.codec import parse_correction, shorten
 from nodes.gateway.services.bank_statements.outcomes import (
     MISSING_MAX,
+    Assessment,
     Item,
     assess,
     check_resolution,
@@ -28,16 +30,24 @@ from nodes.gateway.services.bank_statements.outcomes import (
     predict_declines,
     read_items,
 )
-from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
+from nodes.gateway.services.proposals.action import DONE, Action, Description, Detail, Outcome, Scope, warn
 from nodes.presentation.cautions import warn_of_transfer
 from nodes.presentation.declines import explain_decline
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument
 
+_DISPOSITIONS = {
+    Disposition.CASH_PAID_IN: "Cash from the cash desks that was paid into the account",
+    Disposition.OWN_MONEY: "The operator's own money",
+    Disposition.SENT_BACK: "Money that is sent back to its payer",
+    Disposition.DEPOSITED_BY_HAND: "Money that was already deposited by hand",
+}
+
 
 async def _describe_import(request: pb.ImportStatementRequest, scope: Scope) -> Description:
-    engine = scope.engine
-    (iban, bank, currency, items, missing, _), due = await match_import(engine, request)
-    message = request.statement
+    engine, message = scope.engine, request.statement
+    found, due = await match_import(engine, request)
+    iban, bank, currency = found.statement.iban, found.statement.bank, found.statement.currency
+    items, missing = found.items, found.plan.missing
     for index, (item, entry) in enumerate(zip(items, message.entries, strict=True)):
         # Another import could make such a transfer creditable, after the approver has read that it is not.
         is_shown = not entry.account or (item.is_creditable and entry.account == item.account)
@@ -46,13 +56,17 @@ async def _describe_import(request: pb.ImportStatementRequest, scope: Scope) -> 
     def add_up(group: Sequence[Item]) -> str:
         return count_and_total([item.entry.amount_minor for item in group], currency)
 
-    dates = sorted(item.entry.booking_date for item in items if item.entry.is_booked)
+    dates = sorted(day for part in found.statement.parts for day in part.days if day)
     period = " to ".join(dict.fromkeys([dates[0], dates[-1]])) if dates else "no date"
-    closing = "The statement reports none."
-    if message.HasField("closing_balance_minor"):
-        closing = format_money(message.closing_balance_minor, message.closing_currency)
-        closing += f" on {message.closing_date}" if message.closing_date else ""
-    booked = [item for item in items if item.entry.is_booked and item.entry.currency == currency]
+    closing, last = "The statement reports none.", message.parts[-1]
+    if last.HasField("closing_balance_minor"):
+        closing = format_money(last.closing_balance_minor, last.currency)
+        closing += f" on {last.closing_date}" if last.closing_date else ""
+    booked = [
+        item
+        for item in items
+        if item.entry.currency == currency and item.state not in (State.PENDING, State.REPEATED)
+    ]
     credited = {item.transfer.id for item in due if item.transfer}
     listed = [
         item
@@ -60,9 +74,10 @@ async def _describe_import(request: pb.ImportStatementRequest, scope: Scope) -> 
         if item.transfer
         and item.transfer.id not in credited
         and not (item.transfer.is_reversal or item.transfer.is_foreign)
-        and item.state not in (State.CREDITED, State.DISMISSED)
+        and item.state not in (State.CREDITED, State.DISMISSED, State.DEBIT)
     ]
     details = [
+        *warn(_describe_correction(request, found)),
         ("Bank account", f"{iban} ({bank})"),
         ("Booking dates", period),
         ("Closing balance", closing),
@@ -74,6 +89,9 @@ async def _describe_import(request: pb.ImportStatementRequest, scope: Scope) -> 
         ("Credited earlier", add_up([item for item in items if item.state is State.CREDITED])),
         ("Left for staff to resolve", add_up(listed)),
     ]
+    details += _describe_account(request, found)
+    if early := [item for item in booked if item.state is State.BEFORE_START and item.entry.is_credit]:
+        details.append(("Before the first statement", f"{add_up(early)}, which the import ignores"))
     if others := sum(item.state in (State.REVERSAL, State.FOREIGN_CURRENCY) for item in items):
         details.append(("Reversals and foreign currencies", f"{others:,}"))
     if retried := [item.entry.amount_minor for item in due if item.state is State.DECLINED]:
@@ -85,7 +103,7 @@ async def _describe_import(request: pb.ImportStatementRequest, scope: Scope) -> 
     if missing:  # A forger who keeps the totals right must replace real transfers.
         total = count_and_total([transfer.amount_minor for transfer in missing], currency)
         accounts = {item.account or "no account" for item in await read_items(engine, missing[:MISSING_MAX])}
-        warning = f"This statement lacks credits that earlier ones had for these dates: {total}, for"
+        warning = f"This statement lacks entries that earlier ones had for these dates: {total}, for"
         details += warn(f"{warning} {list_some(sorted(accounts))}. One of them may have been altered.")
     effect = (
         "Members can spend the money immediately. Before you accept, download the same days from the real bank"
@@ -93,12 +111,42 @@ async def _describe_import(request: pb.ImportStatementRequest, scope: Scope) -> 
     )
     amount = format_money(sum(item.entry.amount_minor for item in due), currency)
     title = f"Credit {'up to ' if declines else ''}{amount} from the bank statement of {period}"
+    if found.plan.faults:
+        title += f", with a correction of {format_money(request.correction.difference_minor, currency)}"
     return Description(title, [*details, ("Effect", effect)])
+
+
+def _describe_correction(request: pb.ImportStatementRequest, found: Assessment) -> str:
+    if not (order := parse_correction(request)):
+        return ""
+    amount = format_money(order.difference_minor, found.statement.currency)
+    if not found.plan.faults:
+        return (
+            f"A correction has already been recorded for this statement, so {amount} ({order.reason}) is ignored."
+        )
+    return (
+        f"This statement was refused, and a correction of {amount} overrides that. The reason given is:"
+        f" {order.reason}. {' '.join(limit([fault.message for fault in found.plan.faults]))} Accept only if the"
+        " real bank cannot supply a statement that fits."
+    )
+
+
+def _describe_account(request: pb.ImportStatementRequest, found: Assessment) -> list[Detail]:
+    money, details = partial(format_money, currency=found.statement.currency), list[Detail]()
+    if (account := found.plan.account) and not found.before:
+        start = f"{money(account.opening_minor)} on {account.first_date}. Earlier statements will change nothing."
+        details.append(("The account starts with", start))
+    if filled := [correction for correction in found.plan.corrections if correction.is_filled]:
+        texts = [f"{money(correction.amount_minor)} of {correction.booking_date}" for correction in filled]
+        details.append(("Corrections that these entries replace", list_some(texts)))
+    if request.HasField("earlier_cash_minor"):
+        details.append(("Cash paid in before the first statement", money(request.earlier_cash_minor)))
+    return details
 
 
 async def _describe_resolution(request: pb.ResolveTransferRequest, scope: Scope) -> Description:
     item, account = await check_resolution(scope.engine, request)
-    if item.state in (State.CREDITED, State.DISMISSED):
+    if _is_resolved(item, account, request.disposition):
         raise FailedPrecondition("this transfer has already been resolved in this way")
     is_honest = not request.despite_reversal or item.state is State.REVERSED
     check_field("despite_reversal", is_honest, "must be false, because no reversal has taken the transfer back")
@@ -122,8 +170,19 @@ async def _describe_resolution(request: pb.ResolveTransferRequest, scope: Scope)
     else:
         title = f"Dismiss {subject}"
         details.append(("Effect", "No money moves, and the entry can never be credited. This cannot be undone."))
+    if request.disposition:
+        details.append(("This credit is", _DISPOSITIONS[Disposition(request.disposition)]))
+    if item.state is State.DISMISSED:
+        title = f"Change why {subject} was dismissed"
     details += warn(warn_of_transfer(item.state, item.entry.is_credit))
     return Description(title, [*details, ("Reason", parse_reason(request.reason))])
+
+
+def _is_resolved(item: Item, account: str, disposition: int) -> bool:
+    """Return whether a transfer has been credited to ``account`` or, if that is empty, dismissed as requested."""
+    if account:
+        return (item.state, item.account) == (State.CREDITED, account)
+    return item.state is State.DISMISSED and bool(item.transfer and disposition in (0, item.transfer.disposition))
 
 
 def _explain(item: Item) -> str:
@@ -135,12 +194,12 @@ async def _list_import_steps(
 ) -> list[ProposalStep]:
     """Return one step for each entry. Progress is polled, so this does not search the accounts."""
     try:
-        _, _, currency, items, *_ = await assess(engine, request.statement)
+        found = await assess(engine, request.statement, parse_correction(request), is_stored=True)
     except InvalidArgument:  # The bank's IBAN has changed since the proposal was made.
         return []
     steps = [
-        _step_of(item, entry.account, currency, proposed_after)
-        for item, entry in zip(items, request.statement.entries, strict=True)
+        _step_of(item, entry.account, found.statement.currency, proposed_after)
+        for item, entry in zip(found.items, request.statement.entries, strict=True)
     ]
     return await _add_names(engine, steps)
 
@@ -156,7 +215,7 @@ def _step_of(item: Item, named: str, currency: str, proposed_after: int) -> Prop
         step.state, step.note = proposal_pb2.STEP_STATE_DECLINED, f"{_explain(item)} · {step.note}"
     elif named and item.state in (State.MATCHED, State.UNMATCHED):
         step.state, step.account = proposal_pb2.STEP_STATE_LEFT, named
-    elif item.transfer and item.state is not State.DISMISSED:
+    elif item.transfer and item.state not in (State.DISMISSED, State.DEBIT):
         step.action, step.note = "List as unmatched", f"{_explain(item)} · {step.note}"
         if item.transfer.is_reversal:
             step.action = "List as a reversal"
@@ -185,7 +244,7 @@ async def _list_resolution_steps(
         note=_describe_payer(item),
         state=proposal_pb2.STEP_STATE_LEFT,
     )
-    if (item.state, item.account) == (State.CREDITED, account) or (item.state is State.DISMISSED and not account):
+    if _is_resolved(item, account, request.disposition):
         step.state = proposal_pb2.STEP_STATE_DONE
     return await _add_names(engine, [step])
 

@@ -2,6 +2,7 @@
 
 import re
 from datetime import date
+from itertools import islice
 
 from msgspec.structs import asdict
 
@@ -9,19 +10,28 @@ from interbank.money import AMOUNT_MAX, EXPONENTS
 from interbank.names import USER_NAME_RULE, is_user_name
 from interbank.sanitize import escape_unprintable, quote
 from interbank.v1 import bank_statement_pb2 as pb
-from nodes.core.closed_loop.bank_transfers import BankTransfer, Statement, StatementEntry
+from nodes.core.closed_loop.bank_transfers import BankTransfer, StatementEntry
+from nodes.core.closed_loop.real_account import RealAccount
+from nodes.core.closed_loop.statements import CorrectionOrder, Part, Statement
+from nodes.core.closed_loop.top_up import find_references
 from nodes.core.users.registry import RegistryChange
-from nodes.gateway.fields import check_field
+from nodes.gateway.fields import check_field, parse_reason
 from nodes.rpc.errors import InvalidArgument
 
 ENTRIES_MAX = 5000
+_PARTS_MAX = 1000
+_TOTAL_MAX = 2**60
+"""The limit on all amounts of an upload together, which keeps every sum within 64 bits."""
 _BANK_REFERENCE_MAX = 70
 _SHOWN_TEXT_MAX = 280
 _DATE_RULE = "must be a date written YYYY-MM-DD"
 
 
-def parse_statement(message: pb.BankStatement, settings: RegistryChange | None) -> Statement:
-    """Validate a statement against the registry's newest ``settings``. Raises `InvalidArgument`."""
+def parse_statement(message: pb.BankStatement, settings: RegistryChange | None, *, is_stored: bool) -> Statement:
+    """Validate a statement against the registry's newest ``settings``. Raises `InvalidArgument`.
+
+    A statement that ``is_stored`` in a proposal may lack its parts, as those of release 3.1 do.
+    """
     iban = "".join(message.iban.split()).upper()
     banks = [bank.name for bank in (settings and settings.banks) or () if iban and bank.iban == iban]
     if len(banks) != 1:
@@ -31,12 +41,38 @@ def parse_statement(message: pb.BankStatement, settings: RegistryChange | None) 
         raise InvalidArgument(message_text, [("statement.iban", "must be the IBAN of a bank of this cluster")])
     assert settings is not None
     check_field("statement.entries", len(message.entries) <= ENTRIES_MAX, f"must be at most {ENTRIES_MAX}")
-    if message.HasField("closing_balance_minor"):
-        check_field("statement.closing_currency", message.closing_currency in EXPONENTS, "must be a currency")
-        is_dated = not message.closing_date or _is_date(message.closing_date)
-        check_field("statement.closing_date", is_dated, _DATE_RULE)
     entries = [_parse_entry(entry, f"statement.entries[{index}]") for index, entry in enumerate(message.entries)]
-    return Statement(iban, banks[0], settings.currency, entries)
+    if is_stored and not message.parts:
+        return Statement(iban, banks[0], settings.currency, [Part("The statement", entries)], is_legacy=True)
+    if not message.parts:
+        advice = "this request lacks the statement's balances: upgrade the `cluster` command, or use the console"
+        raise InvalidArgument(advice, [("statement.parts", "must not be empty")])
+    check_field("statement.parts", len(message.parts) <= _PARTS_MAX, f"must be at most {_PARTS_MAX}")
+    is_complete = sum(part.entry_count for part in message.parts) == len(entries)
+    check_field("statement.parts", is_complete, "must have entry counts that add up to the number of entries")
+    total_minor = sum(entry.amount_minor for entry in entries)
+    total_minor += sum(abs(part.opening_balance_minor) + abs(part.closing_balance_minor) for part in message.parts)
+    check_field("statement", total_minor <= _TOTAL_MAX, "must have smaller amounts")
+    rest = iter(entries)
+    parts = [
+        _parse_part(part, [*islice(rest, part.entry_count)], settings.currency, f"statement.parts[{index}]")
+        for index, part in enumerate(message.parts)
+    ]
+    return Statement(iban, banks[0], settings.currency, parts)
+
+
+def _parse_part(message: pb.StatementPart, entries: list[StatementEntry], currency: str, field: str) -> Part:
+    for name, day in ("opening_date", message.opening_date), ("closing_date", message.closing_date):
+        check_field(f"{field}.{name}", not day or _is_date(day), _DATE_RULE)
+    opening_minor = message.opening_balance_minor if message.HasField("opening_balance_minor") else None
+    closing_minor = message.closing_balance_minor if message.HasField("closing_balance_minor") else None
+    has_balance = (opening_minor, closing_minor) != (None, None)
+    check_field(f"{field}.currency", message.currency in EXPONENTS or not has_balance, "must be a currency")
+    balances = (opening_minor, closing_minor) if message.currency == currency else (None, None)
+    name = shorten(_one_line(message.name)) or "The statement"
+    part = Part(name, entries, *balances, message.opening_date, message.closing_date)
+    check_field(f"{field}.closing_date", bool(part.days[1]) or not has_balance, _DATE_RULE)
+    return part
 
 
 def _parse_entry(entry: pb.BankStatementEntry, field: str) -> StatementEntry:
@@ -51,7 +87,18 @@ def _parse_entry(entry: pb.BankStatementEntry, field: str) -> StatementEntry:
     # A payer chooses these texts, so they must never be a reason to refuse the whole statement.
     texts = _one_line(entry.text), _one_line(entry.counterparty)
     money = entry.amount_minor, entry.currency
-    return StatementEntry(entry.booking_date, *money, *flags, bank_reference, *texts, is_return=entry.is_return)
+    references = find_references(texts[0])
+    reference = references.pop() if len(references) == 1 else ""
+    return StatementEntry(entry.booking_date, *money, *flags, bank_reference, *texts, entry.is_return, reference)
+
+
+def parse_correction(
+    request: pb.PreviewStatementRequest | pb.ImportStatementRequest, actor: str = ""
+) -> CorrectionOrder | None:
+    """Return a request's correction, if it has one. Raises `InvalidArgument`."""
+    if not request.HasField("correction"):
+        return None
+    return CorrectionOrder(request.correction.difference_minor, parse_reason(request.correction.reason), actor)
 
 
 def _is_date(text: str) -> bool:
@@ -84,4 +131,15 @@ def entry_of(transfer: BankTransfer) -> StatementEntry:
 
 def entry_to_proto(entry: StatementEntry, account: str) -> pb.BankStatementEntry:
     """Return the message of an entry."""
-    return pb.BankStatementEntry(**asdict(entry), account=account)
+    fields = asdict(entry)
+    del fields["reference"]
+    return pb.BankStatementEntry(**fields, account=account)
+
+
+def account_to_proto(bank: str, iban: str, currency: str, account: RealAccount | None) -> pb.RealAccount:
+    """Return the message of a bank's real account, which is None before its first import."""
+    message = pb.RealAccount(bank=bank, iban=iban, currency=currency)
+    if account:
+        message.first_date, message.imported_through = account.first_date, account.imported_through
+        message.balance_minor = account.balance_minor
+    return message

@@ -6,38 +6,49 @@ Every function reads a page at a time, so that payments continue, and raises `Rp
 import asyncio
 import re
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Collection, Sequence
+from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from datetime import date
+from datetime import UTC, date, datetime
 from functools import partial
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from interbank.money import PAYMENT_MAX
+from interbank.money import AMOUNT_MAX, PAYMENT_MAX
 from interbank.names import format_transaction_id, split_account
 from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1.payment_pb2 import DeclineReason
 from nodes.core.closed_loop.bank_transfers import (
     BankTransfer,
+    Disposition,
     State,
     StatementEntry,
+    derive_legacy_records,
+    doubt_equals,
     find_reversed,
-    identify,
     may_retry,
-    state_if_ignored,
     state_of,
 )
 from nodes.core.closed_loop.batches import account_of
+from nodes.core.closed_loop.real_account import RealAccount, add_days
+from nodes.core.closed_loop.statements import CorrectionOrder, Plan, Recorded, Statement, plan_import
 from nodes.core.closed_loop.top_up import find_references, guess_references, reference_of
 from nodes.core.models import Decision, Reason
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
 from nodes.gateway.registry.people import read_owner_names
-from nodes.gateway.services.bank_statements.codec import check_actor, entry_of, entry_to_proto, parse_statement
+from nodes.gateway.services.bank_statements.codec import (
+    account_to_proto,
+    check_actor,
+    entry_of,
+    entry_to_proto,
+    parse_correction,
+    parse_statement,
+)
 from nodes.gateway.services.bulk_funding.attempts import load_outcomes
 from nodes.gateway.services.bulk_funding.preview import read_bank
+from nodes.gateway.services.proposals.action import current_approval
 from nodes.rpc.errors import FailedPrecondition, NotFound, Unavailable
 from nodes.storage.copy import pages
 
@@ -83,92 +94,170 @@ class Item(NamedTuple):
 
 
 class Assessment(NamedTuple):
-    """One item for each entry of a statement for ``iban``, the real account of ``bank``."""
+    """What importing a statement would do, with one item for each entry."""
 
-    iban: str
-    bank: str
-    currency: str
+    statement: Statement
+    before: RealAccount | None
+    """The account as it is recorded now."""
+    plan: Plan
     items: list[Item]
-    missing: list[BankTransfer]
-    """The recorded credits of the statement's period that the statement does not contain."""
     paired: list[BankTransfer]
     """The new records of the credits and reversals outside the statement that have just been paired."""
 
-
-async def assess(engine: PaymentEngine, message: pb.BankStatement) -> Assessment:
-    """Compare a statement with the recorded transfers and their deposits. New transfers get no account yet."""
-    settings = await engine.read(lambda state: state.store.registry.newest_banks())
-    statement = await asyncio.to_thread(parse_statement, message, settings)
-    dates = sorted(entry.booking_date for entry in statement.entries if entry.is_booked)
-    (first, last), recorded = (dates[0], dates[-1]) if dates else ("", ""), {}
-    if dates:  # Usually nothing is recorded after the statement, but much is recorded before it.
-        has_reversals = any(entry.undoes_transfer for entry in statement.entries)
-        since = _add_days(first, -_REVERSAL_DAYS) if has_reversals else first
-        recorded = await _read_period(engine, statement.iban, since, _add_days(last, _REVERSAL_DAYS))
-    compare = partial(asyncio.get_running_loop().run_in_executor, _COMPARER)
-    transfers = await compare(identify, statement, recorded.values())
-    transfers = await _restore_zeros(engine, statement.bank, transfers, recorded.keys())
-    taken_back = await compare(find_reversed, statement, transfers, recorded.values())
-    transfers = [replace(it, is_reversed=True) if it and it.id in taken_back else it for it in transfers]
-    outcomes, items = await read_outcomes(engine, [*filter(None, transfers)]), []
-    for entry, transfer in zip(statement.entries, transfers, strict=True):
-        if transfer:
-            outcome, stored = outcomes.get(transfer.row_id), recorded.pop(transfer.id, None)
-            items.append(Item(entry, transfer, state_of(transfer, outcome), outcome, stored))
-        elif state := state_if_ignored(entry):
-            items.append(Item(entry, None, state))
-    missing = [
-        transfer
-        for transfer in recorded.values()
-        if first <= transfer.booking_date <= last
-        and not (
-            transfer.is_reversal or transfer.is_foreign or transfer.is_dismissed or transfer.is_possible_duplicate
+    @property
+    def has_news(self) -> bool:
+        """Whether an import would record an entry or a correction, or change the account."""
+        is_new = (
+            not item.stored or (item.stored.is_counted, item.stored.is_reversal) != (it.is_counted, it.is_reversal)
+            for item in self.items
+            if (it := item.transfer)
         )
-    ]
-    paired = [replace(recorded[key], is_reversed=True) for key in taken_back & recorded.keys()]
-    return Assessment(statement.iban, statement.bank, statement.currency, items, missing, paired)
+        return self.plan.account != self.before or bool(self.plan.corrections) or any(is_new)
 
 
-async def _restore_zeros(
-    engine: PaymentEngine, bank: str, transfers: Sequence[BankTransfer | None], recorded_ids: Collection[str]
-) -> list[BankTransfer | None]:
-    """Give each new transfer the member's reference that its text contains without leading zeros, if there is one.
+async def assess(
+    engine: PaymentEngine, message: pb.BankStatement, order: CorrectionOrder | None, *, is_stored: bool = False
+) -> Assessment:
+    """Apply the balance rule to a statement, and load its transfers' deposits. New transfers get no account yet.
 
-    This follows `identify`, so that it cannot change an ID.
+    ``is_stored`` says that the statement comes from a proposal.
     """
+    compare = partial(asyncio.get_running_loop().run_in_executor, _COMPARER)
+    settings = await engine.read(lambda state: state.store.registry.newest_banks())
+    statement = await asyncio.to_thread(parse_statement, message, settings, is_stored=is_stored)
+    statement = await _restore_zeros(engine, statement)
+    recorded, stored = await _read_recorded(engine, statement)
+    today = datetime.fromtimestamp(engine.clock.now_us() // 1_000_000, UTC).date().isoformat()
+    plan = await compare(plan_import, statement, recorded, today, order)
+
+    entries = {
+        it.id: entry
+        for it, entry in zip(plan.transfers, statement.entries, strict=True)
+        if isinstance(it, BankTransfer)
+    }
+    stated = [transfer for transfer in plan.transfers if isinstance(transfer, BankTransfer)]
+    outcomes = await read_outcomes(engine, [transfer for transfer in stated if transfer.is_credit])
+    # A recovery may have kept the deposit of one of several equal entries, and lost the records of all.
+    new = [transfer for transfer in stated if transfer.id not in stored]
+    new = doubt_equals(new, [transfer for transfer in new if transfer.row_id in outcomes])
+    transfers = stored | {transfer.id: transfer for transfer in (*stated, *new)}
+    paired = await _pair_reversals(engine, transfers, entries, stored.keys(), outcomes)
+    transfers |= paired
+
+    items = []
+    for entry, found in zip(statement.entries, plan.transfers, strict=True):
+        if isinstance(found, State):
+            items.append(Item(entry, None, found))
+        else:
+            transfer, outcome = transfers[found.id], outcomes.get(found.row_id)
+            items.append(Item(entry, transfer, state_of(transfer, outcome), outcome, stored.get(found.id)))
+    others = [transfer for transfer in paired.values() if transfer.id not in entries]
+    return Assessment(statement, recorded.account, plan, items, others)
+
+
+async def _read_recorded(engine: PaymentEngine, statement: Statement) -> tuple[Recorded, dict[str, BankTransfer]]:
+    """Return what the balance rule needs, and the stored entries by ID. Usually, few follow the statement."""
+    iban, stored = statement.iban, {}
+
+    async def read(state: ReadState) -> tuple[Recorded, bool]:
+        tables = state.store.tables
+        account, corrections = await tables.real_accounts.load(iban), await tables.real_accounts.corrections(iban)
+        recorded = Recorded(account, (), corrections, await tables.bank_transfers.last_legacy_date(iban))
+        return recorded, bool(await tables.truncations())
+
+    recorded, may_lack_records = await engine.read(read)
+    if first := min(filter(None, (part.days[0] for part in statement.parts)), default=""):
+        has_reversals = any(entry.undoes_transfer for entry in statement.entries)
+        stored = await read_entries(engine, iban, add_days(first, -_REVERSAL_DAYS) if has_reversals else first)
+    lost = await _find_lost_legacy(engine, statement, stored.keys()) if may_lack_records else []
+    last_legacy_date = max([recorded.last_legacy_date, *(transfer.booking_date for transfer in lost)])
+    return recorded._replace(transfers=[*stored.values(), *lost], last_legacy_date=last_legacy_date), stored
+
+
+async def _find_lost_legacy(
+    engine: PaymentEngine, statement: Statement, ids: Collection[str]
+) -> list[BankTransfer]:
+    """Return the credits that release 3.1 has deposited, and whose records a recovery has lost."""
+
+    def derive() -> list[BankTransfer]:
+        owner = statement.iban, statement.bank, statement.currency
+        records = (record for part in statement.parts for record in derive_legacy_records(part.entries, *owner))
+        return [*{record.id: record for record in records if record.id not in ids}.values()]
+
+    candidates = await asyncio.get_running_loop().run_in_executor(_COMPARER, derive)
+    outcomes = await read_outcomes(engine, candidates)
+    return [transfer for transfer in candidates if transfer.row_id in outcomes]
+
+
+async def _pair_reversals(
+    engine: PaymentEngine,
+    transfers: Mapping[str, BankTransfer],
+    entries: Mapping[str, StatementEntry],
+    stored_ids: Collection[str],
+    outcomes: Mapping[str, Decision],
+) -> dict[str, BankTransfer]:
+    """Return the new records of the reversals and of their credits. ``entries`` are the upload's."""
+
+    def pair() -> dict[str, str]:
+        described = dict(transfers)
+        for key, entry in entries.items():
+            is_open = (
+                transfers[key].is_open
+                and state_of(transfers[key], outcomes.get(transfers[key].row_id)) is not State.CREDITED
+            )
+            described[key] = replace(
+                transfers[key], text=entry.text, counterparty=entry.counterparty, is_open=is_open
+            )
+        return find_reversed(described.values(), entries.keys() - stored_ids)
+
+    if not any(it.is_reversal and not (it.is_credit or it.is_reversed) for it in transfers.values()):
+        return {}
+    pairs, paired = await asyncio.get_running_loop().run_in_executor(_COMPARER, pair), {}
+    deposits = await read_outcomes(engine, [transfers[credit_id] for credit_id in pairs.values()])
+    for reversal_id, credit_id in pairs.items():
+        reversal, credit = (replace(transfers[key], is_reversed=True) for key in (reversal_id, credit_id))
+        # Staff must see a reversal whose credit is in a wallet, or may be on its way there.
+        state = state_of(transfers[credit_id], deposits.get(credit.row_id))
+        is_harmless = state not in (State.CREDITED, State.MATCHED, State.DISMISSED)
+        is_harmless |= credit.disposition is Disposition.SENT_BACK
+        credit = credit.close(deposits[credit.row_id]) if state is State.CREDITED else credit
+        paired |= {credit_id: credit, reversal_id: reversal.close() if is_harmless else reversal}
+    return paired
+
+
+async def _restore_zeros(engine: PaymentEngine, statement: Statement) -> Statement:
+    """Give each entry the member's reference that its text contains without leading zeros, if there is one."""
 
     def guess() -> dict[str, set[str]]:
-        new = (transfer for transfer in transfers if transfer and transfer.id not in recorded_ids)
-        return {
-            transfer.id: guess_references(transfer.text) for transfer in new if not find_references(transfer.text)
-        }
+        texts = {entry.text for entry in statement.entries if not entry.reference}
+        return {text: guess_references(text) for text in texts if not find_references(text)}
 
     guesses = await asyncio.get_running_loop().run_in_executor(_COMPARER, guess)
-    accounts = await _find_accounts(engine, bank, set[str]().union(*guesses.values()))
+    accounts = await _find_accounts(engine, statement.bank, set[str]().union(*guesses.values()))
 
-    def restore(transfer: BankTransfer) -> BankTransfer:
-        named = [reference for reference in guesses.get(transfer.id, ()) if reference in accounts]
-        return replace(transfer, reference=named[0]) if len(named) == 1 else transfer
+    def restore(entry: StatementEntry) -> StatementEntry:
+        named = [reference for reference in guesses.get(entry.text, ()) if reference in accounts]
+        return replace(entry, reference=named[0]) if len(named) == 1 else entry
 
-    return [transfer and restore(transfer) for transfer in transfers]
-
-
-def _add_days(day: str, days: int) -> str:
-    return date.fromordinal(
-        min(max(1, date.fromisoformat(day).toordinal() + days), date.max.toordinal())
-    ).isoformat()
+    parts = [replace(part, entries=[*map(restore, part.entries)]) for part in statement.parts]
+    return replace(statement, parts=parts)
 
 
-async def match(engine: PaymentEngine, message: pb.BankStatement) -> Assessment:
+async def match(
+    engine: PaymentEngine, message: pb.BankStatement, order: CorrectionOrder | None, *, is_stored: bool = False
+) -> Assessment:
     """Like `assess`, but give each unresolved transfer the account that its reference names."""
-    assessment = await assess(engine, message)
+    assessment = await assess(engine, message, order, is_stored=is_stored)
     waiting = {
         index: item.transfer
         for index, item in enumerate(assessment.items)
-        if item.transfer and item.state not in (State.CREDITED, State.DISMISSED) and _is_depositable(item.transfer)
+        if item.transfer
+        and item.state not in (State.CREDITED, State.DISMISSED)
+        and (item.transfer.is_credit or item.transfer.is_reversal)
+        and _is_depositable(item.transfer)
     }
     references = {transfer.reference for transfer in waiting.values() if transfer.reference}
-    accounts = await _find_accounts(engine, assessment.bank, references)
+    accounts = await _find_accounts(engine, assessment.statement.bank, references)
     for index, transfer in waiting.items():
         item, matched = assessment.items[index], replace(transfer, account=accounts.get(transfer.reference, ""))
         assessment.items[index] = item.updated(matched, item.outcome)
@@ -176,12 +265,20 @@ async def match(engine: PaymentEngine, message: pb.BankStatement) -> Assessment:
 
 
 async def match_import(engine: PaymentEngine, request: pb.ImportStatementRequest) -> tuple[Assessment, list[Item]]:
-    """Like `match`, but check the accounts that the request names, and also return the items to credit."""
+    """Like `match`, but raise its refusal, check the request's accounts, and also return the items to credit."""
     check_actor(request.actor)
-    assessment, due = await match(engine, request.statement), []
+    check_field("earlier_cash_minor", 0 <= request.earlier_cash_minor <= AMOUNT_MAX, f"must be 0 to {AMOUNT_MAX}")
+    order, is_stored = parse_correction(request, request.actor), current_approval.get() is not None
+    assessment, due = await match(engine, request.statement, order, is_stored=is_stored), []
+    if refusal := assessment.plan.refusal:
+        raise FailedPrecondition(refusal.message)
     for index, (item, entry) in enumerate(zip(assessment.items, request.statement.entries, strict=True)):
+        if entry.account and item.state is State.BEFORE_START:
+            raise FailedPrecondition(
+                "another import has started the account after these entries: preview them again"
+            )
         # Staff may have assigned the other transfers to any account, and an import leaves them alone.
-        if entry.account and not (item.outcome or item.state is State.DISMISSED):
+        if entry.account and not (item.outcome or item.state in (State.DISMISSED, State.REPEATED)):
             is_named = item.transfer is not None and entry.account == item.transfer.account
             check_field(
                 f"statement.entries[{index}].account", is_named, "must be the one that the reference names"
@@ -226,9 +323,11 @@ def _is_depositable(transfer: BankTransfer) -> bool:
     return not transfer.is_foreign and 0 < transfer.amount_minor <= PAYMENT_MAX
 
 
-async def _read_period(engine: PaymentEngine, iban: str, first: str, last: str) -> dict[str, BankTransfer]:
+async def read_entries(engine: PaymentEngine, iban: str, first: str) -> dict[str, BankTransfer]:
+    """Return the recorded entries of a real account from the day ``first`` on, by ID."""
+
     async def read(after: tuple[str, str], state: ReadState) -> list[BankTransfer]:
-        return await state.store.tables.bank_transfers.read_account(iban, after, last, _PAGE)
+        return await state.store.tables.bank_transfers.read_account(iban, after, date.max.isoformat(), _PAGE)
 
     recorded, after = dict[str, BankTransfer](), (first, "")
     while page := await engine.read(partial(read, after)):
@@ -317,6 +416,11 @@ async def check_resolution(engine: PaymentEngine, request: pb.ResolveTransferReq
     item, account = await find_item(engine, request.id), ""
     if item is None or (transfer := item.transfer) is None:
         raise NotFound("no imported statement contains this transfer")
+    if item.state is State.DEBIT:
+        raise FailedPrecondition("this entry is a debit, which needs no decision")
+    if request.disposition:
+        is_valid = request.disposition in list(Disposition) and transfer.is_credit and not request.account
+        check_field("disposition", is_valid, "must be a known value, and set only to dismiss a credit")
     if request.account:
         user, bank = split_account(request.account) or ("", "")
         owners = await engine.read(lambda state: state.store.registry.load_users([user]))
@@ -346,6 +450,18 @@ async def encode_items(engine: PaymentEngine, items: Sequence[Item], bank: str =
     return messages
 
 
+async def list_accounts(state: ReadState) -> list[pb.RealAccount]:
+    """Return the real account of each bank that has an IBAN."""
+    if not (settings := await state.store.registry.newest_banks()):
+        return []
+    accounts = {account.iban: account for account in await state.store.tables.real_accounts.read_rows()}
+    return [
+        account_to_proto(bank.name, bank.iban, settings.currency, accounts.get(bank.iban))
+        for bank in settings.banks or ()
+        if bank.iban
+    ]
+
+
 def _encode_item(item: Item, name: str, bank: str) -> pb.BankTransfer:
     message = pb.BankTransfer(
         id=item.transfer.id if item.transfer else "",
@@ -354,6 +470,7 @@ def _encode_item(item: Item, name: str, bank: str) -> pb.BankTransfer:
         name=name,
         bank=item.transfer.bank if item.transfer else bank,
         is_recorded=item.stored is not None,
+        disposition=pb.TransferDisposition.ValueType(item.transfer.disposition if item.transfer else 0),
     )
     if item.outcome and item.state is State.CREDITED:
         message.transaction_id = format_transaction_id(*item.outcome.transaction.key)

@@ -1,7 +1,8 @@
-"""Turns the transfers on a real bank's statements into deposits (`nodes.core.closed_loop.bank_transfers`).
+"""Turns the transfers on a real bank's statements into deposits (`nodes.core.closed_loop.statements`).
 
-An import records all of its transfers in one commit, then orders the deposits, and last closes the records of the
-credited transfers. Wherever it stops, each recorded transfer therefore has a deposit or is in the unmatched list.
+An import records its entries, the account and any correction in one commit, then orders the deposits, and last
+closes the records of the credited transfers. Wherever it stops, each recorded credit therefore has a deposit or is
+in the unmatched list.
 
 An import also retries the declined deposits whose accounts it names. The `Funder` limits a proposal to the
 declines that preceded it, so finishing a proposal never retries a decline that its approver has not seen.
@@ -18,14 +19,15 @@ from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1 import bank_statement_pb2_grpc
 from interbank.v1.payment_pb2 import DeclineReason
 from nodes.core.closed_loop import top_up
-from nodes.core.closed_loop.bank_transfers import BankTransfer, State, is_worth_repeating
+from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition, State, is_worth_repeating
 from nodes.core.closed_loop.batches import Row
+from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.models import Kind
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.bank_statements import actions
-from nodes.gateway.services.bank_statements.codec import shorten
+from nodes.gateway.services.bank_statements.codec import parse_correction, shorten
 from nodes.gateway.services.bank_statements.outcomes import (
     ID_PATTERN,
     MISSING_MAX,
@@ -33,11 +35,13 @@ from nodes.gateway.services.bank_statements.outcomes import (
     check_resolution,
     encode_items,
     find_item,
+    list_accounts,
     match,
     match_import,
     page_open_items,
     position_of,
     predict_declines,
+    read_entries,
     read_items,
     read_outcomes,
 )
@@ -46,6 +50,7 @@ from nodes.gateway.services.payments.submitter import actor_of
 from nodes.gateway.services.proposals.action import runs
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import RETRY_AFTER_S, RpcError, Unavailable
+from nodes.storage.copy import pages
 from nodes.storage.gateway_tables import save_bank_transfers
 
 _PAGE_SIZE_MAX = 100
@@ -65,31 +70,48 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
         self, request: pb.PreviewStatementRequest, context: Context
     ) -> pb.PreviewStatementResponse:
         """Return the state of each entry."""
-        found = await match(self._engine, request.statement)
-        transfers = await encode_items(self._engine, found.items, found.bank)
-        declines = await predict_declines(self._engine, found.bank, found.items)
+        found = await match(self._engine, request.statement, parse_correction(request))
+        bank, plan = found.statement.bank, found.plan
+        transfers = await encode_items(self._engine, found.items, bank)
+        declines = await predict_declines(self._engine, bank, found.items)
         for item, transfer in zip(found.items, transfers, strict=True):
             if transfer.id in declines:
                 transfer.reason = DeclineReason.ValueType(declines[transfer.id])
             elif item.is_creditable and item.state is State.DECLINED:
                 transfer.state, transfer.is_retry = pb.BANK_TRANSFER_STATE_MATCHED, True
                 transfer.ClearField("reason")
-        missing = await encode_items(self._engine, await read_items(self._engine, found.missing[:MISSING_MAX]))
-        return pb.PreviewStatementResponse(transfers=transfers, missing=missing)
+        missing = await encode_items(self._engine, await read_items(self._engine, plan.missing[:MISSING_MAX]))
+        return pb.PreviewStatementResponse(
+            transfers=transfers,
+            missing=missing,
+            refusal=pb.StatementRefusal(**plan.refusal._asdict()) if plan.refusal else None,
+            has_news=found.has_news,
+            starts_account=bool(plan.account and not found.before),
+        )
 
     @runs(actions.IMPORT_STATEMENT)
     async def ImportStatement(
         self, request: pb.ImportStatementRequest, context: Context
     ) -> pb.ImportStatementResponse:
-        """Record a statement's transfers, and credit those whose accounts the request names."""
+        """Record a statement's entries, and credit those whose accounts the request names."""
         request.actor = actor_of(current_caller(), request.actor)
         async with self._exclusively():
             found, due = await match_import(self._engine, request)
-            counts = {"entries": len(found.items), "deposits": len(due)}
-            self._audit.record(
-                current_caller(), "import_statement", iban=found.iban, actor=request.actor, **counts
-            )
-            items = await self._record(found.items, found.paired)
+            iban, account = found.statement.iban, found.plan.account
+            about: dict[str, object] = {"entries": len(found.items), "deposits": len(due)}
+            if found.plan.faults:
+                about |= {
+                    "difference_minor": request.correction.difference_minor,
+                    "reason": request.correction.reason,
+                }
+            if account and request.HasField("earlier_cash_minor"):
+                account = replace(account, earlier_cash_minor=request.earlier_cash_minor)
+                about["earlier_cash_minor"] = request.earlier_cash_minor
+            self._audit.record(current_caller(), "import_statement", iban=iban, actor=request.actor, **about)
+            accounts = [account] if account and account != found.before else []
+            if accounts and not found.before:
+                await self._complete_legacy(iban)
+            items = await self._record(found.items, found.paired, accounts, found.plan.corrections)
             try:
                 await self._deposit(
                     [(item.transfer, item.account) for item in due if item.transfer],
@@ -102,28 +124,30 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             items = await self._record_outcomes(items)
             async for page in page_open_items(self._engine):  # An interrupted call may never be repeated.
                 await self._record([item for item in page if item.state is State.CREDITED])
-        return pb.ImportStatementResponse(transfers=await encode_items(self._engine, items, found.bank))
+        return pb.ImportStatementResponse(transfers=await encode_items(self._engine, items, found.statement.bank))
 
     async def ListUnmatchedTransfers(
         self, request: pb.ListUnmatchedTransfersRequest, context: Context
     ) -> pb.ListUnmatchedTransfersResponse:
         """Return a page of the unresolved transfers, or the one transfer with an ID."""
+        accounts = await self._engine.read(list_accounts)
         if request.id:
             item = await find_item(self._engine, request.id)
             return pb.ListUnmatchedTransfersResponse(
-                transfers=await encode_items(self._engine, [item] if item else [])
+                transfers=await encode_items(self._engine, [item] if item else []), accounts=accounts
             )
         token = _PAGE_TOKEN.fullmatch(request.page_token)
         check_field("page_token", bool(token) or not request.page_token, "must be the previous next_page_token")
         size, items = min(request.page_size or _PAGE_SIZE_MAX, _PAGE_SIZE_MAX), list[Item]()
-        async with aclosing(page_open_items(self._engine, (token[1], token[2]) if token else ("", ""))) as pages:
-            async for page in pages:
+        async with aclosing(page_open_items(self._engine, (token[1], token[2]) if token else ("", ""))) as found:
+            async for page in found:
                 items += [item for item in page if item.state is not State.CREDITED]
                 if len(items) > size:
                     break
         return pb.ListUnmatchedTransfersResponse(
             transfers=await encode_items(self._engine, items[:size]),
             next_page_token="_".join(position_of(items[size - 1])) if len(items) > size else "",
+            accounts=accounts,
         )
 
     @runs(actions.RESOLVE_TRANSFER)
@@ -137,11 +161,13 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             transfer = item.transfer
             assert transfer is not None
             about = {"transfer": transfer.id, "account": account, "actor": request.actor, "reason": request.reason}
+            about |= {"disposition": Disposition(request.disposition).name} if request.disposition else {}
             self._audit.record(current_caller(), "assign_transfer" if account else "dismiss_transfer", **about)
             if account:
                 await self._deposit([(transfer, account)], request.actor)
             else:
-                item = item.updated(replace(transfer, is_dismissed=True), item.outcome)
+                disposition = Disposition(request.disposition or transfer.disposition)
+                item = item.updated(replace(transfer, is_dismissed=True, disposition=disposition), item.outcome)
             items = await self._record_outcomes([item])
         return pb.ResolveTransferResponse(transfer=(await encode_items(self._engine, items))[0])
 
@@ -165,6 +191,13 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             message = f"the bank was unavailable for {left} of {len(rows)} transfers: repeat the request"
             raise Unavailable(message, retry_after_s=RETRY_AFTER_S)
 
+    async def _complete_legacy(self, iban: str) -> None:
+        """Add their deposits' sequence numbers to the records that release 3.1 has closed."""
+        records = (await read_entries(self._engine, iban, "")).values()
+        closed = [it for it in records if not (it.is_open or it.credited_sequence)]
+        for page in pages(closed):
+            await self._record(await read_items(self._engine, page))
+
     async def _record_outcomes(self, items: Sequence[Item]) -> list[Item]:
         """Like `_record`, after loading what has become of the transfers' deposits."""
         outcomes = await read_outcomes(self._engine, [item.transfer for item in items if item.transfer])
@@ -175,12 +208,18 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             ]
         )
 
-    async def _record(self, items: Sequence[Item], others: Sequence[BankTransfer] = ()) -> list[Item]:
-        """Store the new or changed transfers and the ``others`` in one commit, and return the updated items."""
+    async def _record(
+        self,
+        items: Sequence[Item],
+        others: Sequence[BankTransfer] = (),
+        accounts: Sequence[RealAccount] = (),
+        corrections: Sequence[Correction] = (),
+    ) -> list[Item]:
+        """Store the new or changed transfers and the other records in one commit, and return the updated items."""
         records = [_record_of(item) for item in items]
         changed = [record for item, record in zip(items, records, strict=True) if record and record != item.stored]
-        if changed or others:
-            await self._engine.query(lambda state: state.store.commit(save_bank_transfers([*changed, *others])))
+        if (changes := save_bank_transfers([*changed, *others], accounts, corrections)).rows:
+            await self._engine.query(lambda state: state.store.commit(changes))
         return [item._replace(stored=record) for item, record in zip(items, records, strict=True)]
 
 
@@ -188,8 +227,8 @@ def _record_of(item: Item) -> BankTransfer | None:
     """Return what to store of an item, with the payer's name and text only if staff will need them."""
     if item.transfer is None:
         return None
-    if item.state in (State.CREDITED, State.DISMISSED):
-        return item.transfer.close()
+    if item.state in (State.CREDITED, State.DISMISSED, State.DEBIT):
+        return replace(item.transfer, text=shorten(item.transfer.text)).close(item.outcome)
     if item.state is State.MATCHED:  # The commit log would keep them long after the deposit.
         return replace(item.transfer, text="", counterparty="")
     if item.stored and (item.stored.text or item.stored.counterparty):  # They are an approver's evidence.

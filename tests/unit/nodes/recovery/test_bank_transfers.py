@@ -8,7 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from interbank.blocking import run_without_loop
-from nodes.core.closed_loop.bank_transfers import State, Statement, StatementEntry, identify, state_of
+from nodes.core.closed_loop.bank_transfers import State, StatementEntry, state_of
+from nodes.core.closed_loop.real_account import Correction
+from nodes.core.closed_loop.statements import Part, Recorded, Statement, plan_import
 from nodes.core.models import Kind
 from nodes.gateway.services.bulk_funding.attempts import Series, load_outcomes
 from nodes.storage.gateway_tables import save_bank_transfers
@@ -23,9 +25,19 @@ pytestmark = pytest.mark.slow
 HOUR_US = 3600 * 1_000_000
 
 
+IBAN = "DE89370400440532013000"
+
+
+def plan(*entries, recorded=Recorded(), opening_minor=0):  # noqa: B008 - it is immutable
+    closing_minor = opening_minor + sum(entry.amount_minor for entry in entries if entry.currency == "INR")
+    statement = Statement(IBAN, "SBI", "INR", [Part("file", entries, opening_minor, closing_minor)])
+    return plan_import(statement, recorded, "2027-01-09")
+
+
 def transfer_of(amount_minor, recorded=(), *, bank_reference="", currency="INR"):
     entry = StatementEntry("2027-01-05", amount_minor, currency, bank_reference=bank_reference)
-    return identify(Statement("DE89370400440532013000", "SBI", "INR", [entry]), recorded)[0]
+    [transfer] = plan(entry, recorded=Recorded(transfers=recorded)).transfers
+    return replace(transfer, is_counted=False)
 
 
 def record(nodes, amount_minor, *, is_credited=True, owner="bob", currency="INR", **fields):
@@ -145,3 +157,66 @@ def test_a_recovery_keeps_the_transfers_and_lists_one_whose_deposit_is_not_in_it
     site.suffer(gateway="lost")
     site.recover(accept_loss=has_backup)
     assert read_open(site) == {1: False, 2: True}
+
+
+DAYS = [StatementEntry(f"2027-01-0{day}", day, "INR") for day in (1, 2, 3, 4)]
+
+
+async def load(store):
+    accounts = store.tables.real_accounts
+    rows = await store.tables.bank_transfers.read_rows(0, 9)
+    return Recorded(await accounts.load(IBAN), rows, await accounts.corrections(IBAN))
+
+
+def upload(nodes, days, credited=()):
+    """Import a statement of the first few `DAYS`, and deposit the ``credited`` amounts."""
+    store = nodes.gateway.store
+    found = plan(*DAYS[:days], recorded=run_without_loop(load(store)))
+    assert not found.refusal
+    for transfer in found.transfers:
+        if transfer.amount_minor in credited:
+            payment_id = Series.of_row_id(transfer.row_id).first_id
+            nodes.submit(replace(order(Kind.DEPOSIT, "alice", transfer.amount_minor), payment_id=payment_id))
+    run_without_loop(store.commit(save_bank_transfers(found.transfers, [found.account])))
+
+
+@pytest.mark.parametrize("has_account", [False, True])
+def test_after_a_step_back_the_statements_continue_the_account_and_find_their_deposits(site, has_account):
+    with site.running() as nodes:
+        upload(nodes, 1, credited=[1])
+    if has_account:
+        site.back_up("second")
+    with site.running() as nodes:
+        upload(nodes, 3, credited=[3])
+    with thief(site) as nodes:
+        upload(nodes, 4, credited=[2, 4])
+        forged = Correction("forged", IBAN, "2027-01-04", 500, "why", "thief")
+        run_without_loop(nodes.gateway.store.commit(save_bank_transfers((), (), [forged])))
+    go_back(site)
+    with open_store(site.paths["gateway"]) as store:
+        recorded = run_without_loop(load(store))
+        assert (recorded.account and recorded.account.balance_minor) == (1 if has_account else None)
+        assert [row.amount_minor for row in recorded.transfers if row.is_counted] == [1] * has_account
+        assert not recorded.corrections
+        found = plan(*DAYS, recorded=recorded)
+        deposits = run_without_loop(load_outcomes(store, [transfer.row_id for transfer in found.transfers]))
+    assert (found.refusal, found.account.balance_minor) == (None, 10)
+    assert {row.amount_minor: row.credited_sequence for row in found.transfers if row.credited_sequence} == {
+        deposit.transaction.amount_minor: deposit.sequence for deposit in deposits.values()
+    }
+    assert sorted(deposit.transaction.amount_minor for deposit in deposits.values()) == [1, 3]
+    assert not any(transfer.is_possible_duplicate for transfer in found.transfers)
+
+
+def test_a_backup_keeps_the_account_and_its_corrections_and_a_recovery_mends_a_torn_balance(site):
+    correction = Correction("1", IBAN, "2027-01-02", 500, "why", "dave")
+    with site.running() as nodes:
+        upload(nodes, 2)
+        run_without_loop(nodes.gateway.store.commit(save_bank_transfers((), (), [correction])))
+    site.back_up("second")
+    shutil.rmtree(log_location(site.root).folder)
+    site.suffer(gateway="lost")
+    site.recover(accept_loss=True)
+    with open_store(site.paths["gateway"]) as store:
+        recorded = run_without_loop(load(store))
+    assert (recorded.account.balance_minor, recorded.corrections) == (503, [correction])

@@ -12,19 +12,22 @@ from interbank.v1.account_pb2 import ChangeAccountRequest
 from interbank.v1.payment_pb2 import TRANSACTION_KIND_DEPOSIT, TRANSACTION_KIND_FREEZE, TRANSACTION_KIND_UNFREEZE
 from nodes.bank_statements.transfers import fingerprint, group_transfers, request_import
 from nodes.common.tasks import cancel_all
-from nodes.core.closed_loop.bank_transfers import State
-from nodes.core.closed_loop.top_up import reference_of
+from nodes.core.closed_loop.bank_transfers import Disposition, State, StatementEntry, derive_legacy_records
+from nodes.core.closed_loop.statements import RefusalCode
+from nodes.core.closed_loop.top_up import find_references, reference_of
 from nodes.core.models import Reason, VoteKind
+from nodes.core.users.webhooks import Truncation
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.accounts.service import AccountService
 from nodes.gateway.services.bank_statements.actions import IMPORT_STATEMENT, RESOLVE_TRANSFER
 from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.attempts import Series
 from nodes.gateway.services.bulk_funding.funder import Funder
-from nodes.gateway.services.proposals.action import Scope
+from nodes.gateway.services.proposals.action import Approval, Scope, WarningDetail, current_approval
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import Unavailable
-from tests.support.gateway.bank_statements import IBAN, give_iban, transfer
+from nodes.storage.gateway_tables import BankTransferReader, save_bank_transfers, save_truncations
+from tests.support.gateway.bank_statements import IBAN, give_iban, statement_of, transfer
 from tests.support.gateway.calling import refusal
 from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.engine import OPERATOR, settle
@@ -39,7 +42,7 @@ REVERSAL = transfer(day=6, is_credit=False, is_reversal=True)
 class Office:
     def __init__(self, gateway, banks):
         self.gateway, self.banks, self.bank = gateway, banks, banks["HDFC"]
-        self.numbers = count(1)
+        self.numbers, self.booked = count(1), []
         self.open()
 
     def open(self):
@@ -52,13 +55,30 @@ class Office:
         set_caller(OPERATOR)
         return await getattr(self.service, method)(request or getattr(pb, f"{method}Request")(**fields), None)
 
-    async def prepare(self, *entries, **fields):
-        """Return the request that imports the entries as the preview shows them."""
-        statement = {"iban": IBAN, "entries": entries, **fields}
-        preview = await self.call("PreviewStatement", statement=statement)
+    def whole(self, *entries):
+        """Book the new ones of the entries, and return a statement of the whole account, with them first."""
+        for entry in entries:
+            if entry in self.booked:
+                self.booked.remove(entry)
+        self.booked[:0] = entries
+        return statement_of(*self.booked, opening_date="2026-12-31")
+
+    async def request_for(self, statement, **fields):
+        """Return the request that imports a statement as the preview shows it."""
+        preview = await self.call("PreviewStatement", statement=statement, **fields)
         request = request_import(pb.BankStatement(**statement), preview.transfers)
-        request.actor = "dave"
+        request.MergeFrom(pb.ImportStatementRequest(actor="dave", **fields))
         return request
+
+    async def prepare(self, *entries, **fields):
+        return await self.request_for(self.whole(*entries) | fields)
+
+    async def account(self):
+        [account] = (await self.call("ListUnmatchedTransfers")).accounts
+        return account.imported_through, account.balance_minor
+
+    async def store(self, changes):
+        await self.gateway.engine.query(lambda state: state.store.commit(changes))
 
     async def describe(self, request):
         """Return the title and the details that an approver would read."""
@@ -67,14 +87,14 @@ class Office:
 
     async def upload(self, *entries):
         response = await self.call("ImportStatement", await self.prepare(*entries))
-        return [found.state for found in response.transfers]
+        return [found.state for found in response.transfers[: len(entries)]]
 
     async def unmatched(self):
         return list((await self.call("ListUnmatchedTransfers")).transfers)
 
-    async def resolve(self, found, account=""):
+    async def resolve(self, found, account="", **fields):
         return (
-            await self.call("ResolveTransfer", id=found.id, account=account, reason="why", actor="dave")
+            await self.call("ResolveTransfer", id=found.id, account=account, reason="why", actor="dave", **fields)
         ).transfer
 
     async def change_alice(self, kind):
@@ -102,6 +122,10 @@ async def office(administered, tmp_path):
 def test_the_states_match_the_proto():
     assert {f"BANK_TRANSFER_STATE_{state.name}": state for state in State} == dict(
         pb.BankTransferState.items()[1:]
+    )
+    assert {f"TRANSFER_DISPOSITION_{it.name}": it for it in Disposition} == dict(pb.TransferDisposition.items())
+    assert {f"STATEMENT_REFUSAL_CODE_{it.name}": it for it in RefusalCode} == dict(
+        pb.StatementRefusalCode.items()[1:]
     )
 
 
@@ -135,7 +159,7 @@ async def test_only_booked_credits_in_the_currency_are_credited(office):
     ],
 )
 async def test_a_statement_with_a_bad_entry_changes_nothing(office, entry, field):
-    statement = {"iban": IBAN, "entries": [BOB | {"account": "bob@HDFC"}, entry]}
+    statement = statement_of(BOB | {"account": "bob@HDFC"}, entry)
     refused = await refusal(office.call("ImportStatement", statement=statement, actor="dave"))
     assert refused == f"INVALID_ARGUMENT statement.entries[1].{field}"
     assert (office.bank.gains(), await office.rows()) == ([0, 0], [])
@@ -147,7 +171,7 @@ async def test_a_statement_for_another_iban_is_refused(office, iban):
 
 
 async def test_an_account_that_the_request_does_not_name_is_listed_and_not_credited(office):
-    await office.call("ImportStatement", statement={"iban": IBAN, "entries": [ALICE]}, actor="dave")
+    await office.call("ImportStatement", statement=office.whole(ALICE), actor="dave")
     assert (office.bank.gains(), [found.state for found in await office.unmatched()]) == ([0, 0], [State.MATCHED])
 
 
@@ -210,13 +234,13 @@ async def test_a_new_upload_credits_a_declined_transfer_once_and_tells_the_appro
 async def test_an_upload_has_no_news_while_the_cause_of_a_decline_lasts(office):
     await office.change_alice(TRANSACTION_KIND_FREEZE)
     await office.upload(ALICE)
-    preview = await office.call("PreviewStatement", statement={"iban": IBAN, "entries": [ALICE]})
-    assert not group_transfers(preview.transfers).has_news
+    preview = await office.call("PreviewStatement", statement=office.whole(ALICE))
+    assert (preview.has_news, group_transfers(preview.transfers).due) == (False, [])
 
 
 async def test_only_a_new_proposal_retries_the_decline_of_an_accepted_one(desk):
     await desk.gateway.engine.query(give_iban)
-    statement = {"iban": IBAN, "entries": [BOB | {"account": "bob@HDFC"}]}
+    statement = statement_of(BOB | {"account": "bob@HDFC"})
     first, rival = [
         await desk.propose("ImportStatement", statement=statement | {"iban": it}) for it in (IBAN, IBAN.lower())
     ]
@@ -231,7 +255,7 @@ async def test_only_a_new_proposal_retries_the_decline_of_an_accepted_one(desk):
 
 async def test_finishing_an_import_completes_its_interruption_and_does_not_retry_its_decline(desk):
     await desk.gateway.engine.query(give_iban)
-    statement = {"iban": IBAN, "entries": [BOB | {"account": "bob@HDFC"}]}
+    statement = statement_of(BOB | {"account": "bob@HDFC"})
     proposal = await desk.propose("ImportStatement", statement=statement)
     with mock.patch.object(BankStatementService, "_record_outcomes", side_effect=Unavailable("a crash")):
         assert (await desk.accept(proposal, VoteKind.NO, Reason.PAYEE_CANNOT_RECEIVE)).can_finish
@@ -252,7 +276,7 @@ async def test_a_retry_skips_what_was_assigned_dismissed_or_returned_after_its_p
 
 
 async def test_an_upload_does_not_override_an_assignment_that_the_bank_has_declined(office):
-    await office.call("ImportStatement", statement={"iban": IBAN, "entries": [BOB]}, actor="dave")
+    await office.call("ImportStatement", statement=office.whole(BOB), actor="dave")
     await office.change_alice(TRANSACTION_KIND_FREEZE)
     await office.resolve((await office.unmatched())[0], "alice@HDFC")
     await office.change_alice(TRANSACTION_KIND_UNFREEZE)
@@ -285,31 +309,13 @@ async def test_a_reference_without_its_leading_zero_is_credited_unless_it_is_ret
         "text": f"R {returned['text']}",
     }
     for _ in range(2):
-        assert await office.upload(shortened, returned, undoing) == [
-            State.CREDITED,
-            State.REVERSED,
-            State.REVERSAL,
-        ]
+        assert await office.upload(shortened, returned, undoing) == [State.CREDITED, State.REVERSED, State.DEBIT]
     assert office.bank.gains() == [20, 0]
-
-
-async def test_recognizing_a_shortened_reference_changes_no_recorded_transfer(office, shortened, monkeypatch):
-    entries = [shortened | {"booking_date": f"2027-01-0{day}"} for day in (1, 2, 3)]
-    with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(
-            "nodes.gateway.services.bank_statements.outcomes.guess_references", lambda _: set()
-        )
-        await office.upload(*entries)
-    assigned, dismissed, _ = await office.unmatched()
-    await office.resolve(assigned, "bob@HDFC")
-    await office.resolve(dismissed)
-    assert await office.upload(*entries) == [State.CREDITED, State.DISMISSED, State.UNMATCHED]
-    assert office.bank.gains() == [0, 20]
 
 
 async def test_a_dismissed_transfer_is_not_credited_by_an_import_that_was_prepared_earlier(office):
     request = await office.prepare(ALICE)
-    await office.call("ImportStatement", statement={"iban": IBAN, "entries": [ALICE]}, actor="dave")
+    await office.call("ImportStatement", statement=office.whole(ALICE), actor="dave")
     [found] = await office.unmatched()
     await office.resolve(found)
     await office.call("ImportStatement", request)
@@ -317,21 +323,34 @@ async def test_a_dismissed_transfer_is_not_credited_by_an_import_that_was_prepar
     assert (office.bank.gains(), await office.unmatched()) == ([0, 0], [])
 
 
-async def test_a_reversal_holds_its_credit_and_stays_listed_until_it_is_dismissed(office):
-    assert await office.upload(ALICE, REVERSAL) == [State.REVERSED, State.REVERSAL]
-    assert await office.upload(ALICE) == [State.REVERSED]
+async def test_a_reversal_holds_its_credit_and_is_listed_only_if_that_credit_is_in_a_wallet(office):
+    assert await office.upload(ALICE, REVERSAL, BOB) == [State.REVERSED, State.DEBIT, State.CREDITED]
+    assert await office.upload(transfer("bob", 30, 7, is_credit=False, is_reversal=True)) == [State.REVERSAL]
     credit, reversal = await office.unmatched()
-    assert await refusal(office.resolve(reversal, "alice@HDFC")) == "FAILED_PRECONDITION"
+    assert await refusal(office.resolve(reversal, "bob@HDFC")) == "FAILED_PRECONDITION"
     await office.resolve(reversal)
-    assert (office.bank.gains(), await office.unmatched()) == ([0, 0], [credit])
+    assert (office.bank.gains(), await office.unmatched()) == ([0, 30], [credit])
+
+
+@pytest.mark.parametrize("is_dismissed", [False, True])
+@pytest.mark.parametrize("fields", [{}, {"text": ""}])
+async def test_money_that_staff_sent_back_does_not_hold_the_next_transfer(office, is_dismissed, fields):
+    [declined] = await decline(office, ALICE)
+    if is_dismissed:
+        await office.resolve(declined, disposition=Disposition.SENT_BACK)
+    sent_back = transfer(day=7, is_credit=False, is_return=True, **fields)
+    request = await office.request_for(statement_of(sent_back, transfer(day=7), opening_minor=20))
+    await office.call("ImportStatement", request)
+    assert office.bank.gains() == [20, 0]
+    assert [found.id for found in await office.unmatched()] == [declined.id] * (not is_dismissed)
 
 
 async def test_a_reversal_holds_an_unmatched_credit_of_an_earlier_statement(office):
     await office.upload(STRANGER, ALICE)
-    preview = await office.call("PreviewStatement", statement={"iban": IBAN, "entries": [REVERSAL]})
-    assert not preview.missing
-    await office.upload(REVERSAL | {"text": STRANGER["text"], "amount_minor": 7})
-    assert [found.state for found in await office.unmatched()] == [State.REVERSED, State.REVERSAL]
+    recall = statement_of(REVERSAL | {"text": STRANGER["text"], "amount_minor": 7}, opening_minor=27)
+    assert not (await office.call("PreviewStatement", statement=recall)).missing
+    await office.call("ImportStatement", statement=recall, actor="dave")
+    assert [found.state for found in await office.unmatched()] == [State.REVERSED]
 
 
 async def test_an_assignment_that_ignores_a_later_reversal_is_refused(office):
@@ -348,7 +367,7 @@ async def test_an_assignment_that_ignores_a_later_reversal_is_refused(office):
 
 async def test_a_later_statement_cannot_rename_the_payer_of_an_unmatched_transfer(office):
     await office.upload(STRANGER)
-    await office.upload(STRANGER | {"counterparty": "Bob"})
+    await office.call("ImportStatement", statement=statement_of(STRANGER | {"counterparty": "Bob"}), actor="dave")
     assert [found.entry.counterparty for found in await office.unmatched()] == ["Erika Muster"]
 
 
@@ -363,28 +382,26 @@ async def test_the_real_statement_reveals_whom_a_forged_one_has_credited(office)
     forged, real = transfer("bob", bank_reference="1"), transfer(bank_reference="1")
     fingerprints = {fingerprint(pb.BankStatement(iban=IBAN, entries=[each])) for each in (forged, real)}
     await office.upload(forged)
-    preview = await office.call("PreviewStatement", statement={"iban": IBAN, "entries": [real]})
+    preview = await office.call("PreviewStatement", statement=statement_of(real))
     assert ([found.entry.account for found in preview.missing], len(fingerprints)) == (["bob@HDFC"], 2)
-    assert (await office.upload(real), office.bank.gains()) == ([State.POSSIBLE_DUPLICATE], [0, 20])
+    assert (preview.refusal.code, preview.refusal.difference_minor) == (RefusalCode.DOES_NOT_CONTINUE, -20)
+    request = await office.request_for(statement_of(real), correction={"difference_minor": -20, "reason": "why"})
+    _, details = await office.describe(request)
+    assert any("bob@HDFC" in detail[1] for detail in details if isinstance(detail, WarningDetail))
+    await office.call("ImportStatement", request)
+    assert [found.state for found in await office.unmatched()] == [State.POSSIBLE_DUPLICATE]
+    assert office.bank.gains() == [0, 20]
 
 
 async def test_the_preview_foresees_the_declines_for_a_frozen_account_and_the_ceiling(office):
     await office.change_alice(TRANSACTION_KIND_FREEZE)
     office.bank.ceiling_room_minor = 50
     entries = ALICE, BOB, BOB, transfer("bob")
-    preview = await office.call("PreviewStatement", statement={"iban": IBAN, "entries": entries})
+    preview = await office.call("PreviewStatement", statement=statement_of(*entries))
     reasons = [Reason.PAYEE_CANNOT_RECEIVE, 0, Reason.BALANCE_LIMIT_EXCEEDED, 0]
     assert [found.reason for found in preview.transfers] == reasons
     _, details = await office.describe(await office.prepare(*entries))
     assert "0.50" in dict(details)["Likely to be declined"]
-
-
-async def test_a_transfer_that_became_doubtful_after_its_preview_is_not_credited(office):
-    request = await office.prepare(transfer(bank_reference="2"))
-    await office.upload(transfer(bank_reference="1"))
-    await office.call("ImportStatement", request)
-    assert [found.state for found in await office.unmatched()] == [State.POSSIBLE_DUPLICATE]
-    assert office.bank.gains() == [20, 0]
 
 
 async def test_an_interrupted_import_is_listed_and_an_overlapping_one_completes_it(office):
@@ -442,10 +459,10 @@ async def test_the_unmatched_list_has_pages_and_begins_with_the_oldest(office):
     assert not last.next_page_token
 
 
-async def test_the_approver_sees_the_figures_of_the_real_bank_and_is_warned_of_a_replaced_transfer(office):
-    await office.upload(ALICE)
-    closing = {"closing_balance_minor": 12345, "closing_currency": "INR", "closing_date": "2027-01-07"}
-    request = await office.prepare(transfer("bob"), STRANGER, transfer(day=7, is_credit=False), **closing)
+async def test_the_approver_sees_the_figures_of_the_real_bank(office):
+    entries = transfer("bob"), STRANGER, transfer(day=7, is_credit=False)
+    request = await office.request_for(statement_of(*entries, opening_minor=12338))
+    request.earlier_cash_minor = 555
     title, details = await office.describe(request)
     shown = dict(details)
     for label, figure in {
@@ -454,7 +471,8 @@ async def test_the_approver_sees_the_figures_of_the_real_bank_and_is_warned_of_a
         "Closing balance": "123.45",
         "Money in": "0.27",
         "To be credited now": "0.20",
-        "Warning": "0.20",
+        "The account starts with": "123.38",
+        "Cash paid in before the first statement": "5.55",
     }.items():
         assert figure in shown[label]
     assert "Erika" not in repr([title, details])
@@ -477,7 +495,7 @@ async def test_one_operator_alone_can_neither_record_nor_resolve_a_transfer(desk
         return (await desk.call(desk.dave, "ListUnmatchedTransfers")).transfers
 
     await desk.gateway.engine.query(give_iban)
-    proposal = await desk.propose("ImportStatement", statement={"iban": IBAN, "entries": [STRANGER]})
+    proposal = await desk.propose("ImportStatement", statement=statement_of(STRANGER))
     assert not await unmatched()
     await desk.accept(proposal)
     [found] = await unmatched()
@@ -501,3 +519,154 @@ async def test_a_proposal_cannot_name_an_account_for_a_transfer_that_it_shows_as
     request.statement.entries[0].account = "alice@HDFC"
     refused = await refusal(office.describe(request))
     assert refused == "INVALID_ARGUMENT statement.entries[0].account"
+
+
+# -- the account ----------------------------------------------------------------
+
+TUESDAY = statement_of(transfer("bob", 300, 6), opening_minor=20)
+WEDNESDAY = statement_of(transfer(day=7), opening_minor=320)
+GAP = {"difference_minor": 300, "reason": "Tuesday is lost"}
+
+
+async def test_a_skipped_day_moves_no_money_until_it_is_corrected_and_a_later_download_fills_it(office):
+    await office.upload(ALICE)
+    found = (await office.call("PreviewStatement", statement=WEDNESDAY)).refusal
+    assert (found.code, found.difference_minor, found.is_correctable) == (RefusalCode.DOES_NOT_CONTINUE, 300, True)
+    assert all(fact in found.message for fact in ("3.00", "2027-01-05", "statement.xml"))
+    for fields in {}, {"correction": GAP | {"difference_minor": 299}}:
+        request = await office.request_for(WEDNESDAY, **fields)
+        assert await refusal(office.call("ImportStatement", request)) == "FAILED_PRECONDITION"
+    assert (office.bank.gains(), await office.account()) == ([20, 0], ("2027-01-05", 20))
+
+    request = await office.request_for(WEDNESDAY, correction=GAP)
+    _, (warning, *_) = await office.describe(request)
+    assert isinstance(warning, WarningDetail)
+    assert all(fact in warning[1] for fact in ("3.00", GAP["reason"]))
+    for each in request, request, await office.request_for(WEDNESDAY):
+        await office.call("ImportStatement", each)
+        assert (office.bank.gains(), await office.account()) == ([40, 0], ("2027-01-07", 340))
+    for each in await office.request_for(TUESDAY), request:
+        await office.call("ImportStatement", each)
+        assert (office.bank.gains(), await office.account()) == ([40, 300], ("2027-01-07", 340))
+    [correction] = await office.gateway.engine.read(
+        lambda state: state.store.tables.real_accounts.corrections(IBAN)
+    )
+    assert (correction.actor, correction.is_filled) == ("dave", True)
+
+
+async def test_a_correction_does_not_run_once_another_import_has_changed_the_difference(office):
+    await office.upload(ALICE)
+    request = await office.request_for(WEDNESDAY, correction=GAP)
+    await office.call("ImportStatement", await office.request_for(TUESDAY))
+    assert await refusal(office.call("ImportStatement", request)) == "FAILED_PRECONDITION"
+    assert await office.account() == ("2027-01-06", 320)
+
+
+async def test_an_import_is_refused_if_another_has_started_the_account_after_its_credits(office):
+    request = await office.request_for(TUESDAY)
+    await office.call("ImportStatement", await office.request_for(WEDNESDAY))
+    assert await refusal(office.call("ImportStatement", request)) == "FAILED_PRECONDITION"
+
+
+async def test_a_statement_without_entries_is_news_once(office):
+    statement, found = statement_of(opening_minor=5, closing_date="2027-01-03"), []
+    for _ in range(2):
+        preview = await office.call("PreviewStatement", statement=statement)
+        found.append((preview.has_news, preview.starts_account))
+        await office.call("ImportStatement", statement=statement, actor="dave")
+    assert (found, await office.account()) == ([(True, True), (False, False)], ("2027-01-03", 5))
+
+
+async def test_the_earlier_cash_stays_until_a_later_import_replaces_it(office):
+    found = []
+    for fields in {"earlier_cash_minor": 7}, {}, {"earlier_cash_minor": 0}:
+        await office.call("ImportStatement", statement=TUESDAY, actor="dave", **fields)
+        found.append(await office.gateway.engine.read(lambda state: state.store.tables.real_accounts.load(IBAN)))
+    assert [account.earlier_cash_minor for account in found] == [7, 7, 0]
+
+
+@pytest.mark.parametrize(
+    ("statement", "field"),
+    [
+        (statement_of(ALICE) | {"parts": []}, "statement.parts"),
+        (statement_of(ALICE, entry_count=2), "statement.parts"),
+        (statement_of(ALICE, opening_date="yesterday"), "statement.parts[0].opening_date"),
+        (statement_of(), "statement.parts[0].closing_date"),
+        (statement_of(ALICE, currency=""), "statement.parts[0].currency"),
+        (statement_of(ALICE, opening_minor=-(2**63)), "statement"),
+    ],
+)
+async def test_a_statement_with_bad_parts_is_refused(office, statement, field):
+    call = office.call("ImportStatement", statement=statement, actor="dave")
+    assert await refusal(call) == f"INVALID_ARGUMENT {field}"
+
+
+async def test_the_disposition_of_a_dismissed_credit_can_be_corrected_and_a_debit_has_none(office):
+    await office.upload(STRANGER, transfer(is_credit=False, text="fee"))
+    [found], [debit] = await office.unmatched(), [row for row in await office.rows() if not row.is_credit]
+    await office.resolve(found, disposition=Disposition.OWN_MONEY)
+    request = pb.ResolveTransferRequest(
+        id=found.id, reason="why", actor="dave", disposition=Disposition.CASH_PAID_IN
+    )
+    await office.describe(request)
+    await office.call("ResolveTransfer", request)
+    assert await refusal(office.describe(request)) == "FAILED_PRECONDITION"
+    assert (await office.resolve(found)).disposition == Disposition.CASH_PAID_IN
+    assert await refusal(office.resolve(found, disposition=9)) == "INVALID_ARGUMENT disposition"
+    assert (debit.text, await refusal(office.resolve(debit))) == ("fee", "FAILED_PRECONDITION")
+
+
+async def test_a_daily_import_reads_no_earlier_day(office):
+    await office.upload(ALICE)
+    with mock.patch.object(BankTransferReader, "read_account", autospec=True, return_value=[]) as read:
+        await office.call("ImportStatement", await office.request_for(TUESDAY))
+    assert {call.args[2] for call in read.mock_calls} == {("2027-01-06", "")}
+
+
+# -- after an upgrade from release 3.1 --------------------------------------------
+
+
+async def import_as_legacy(office, *entries, credited, is_lost=False):
+    """Record the entries as release 3.1 did, and deposit the first few to Alice."""
+    parsed = [StatementEntry(**entry, reference=find_references(entry["text"]).pop()) for entry in entries]
+    rows = list(derive_legacy_records(parsed, IBAN, "HDFC", "INR"))
+    set_caller(OPERATOR)
+    await office.service._deposit([(row, "alice@HDFC") for row in rows[:credited]], "dave")
+    rows[:credited] = [row.close() for row in rows[:credited]]
+    await office.store(
+        save_truncations([Truncation(*[1] * len(Truncation.__struct_fields__))])
+        if is_lost
+        else save_bank_transfers(rows)
+    )
+
+
+async def test_the_statements_of_an_earlier_release_credit_nothing_twice(office):
+    await import_as_legacy(office, transfer(day=3), ALICE, credited=2)
+    statement = statement_of(ALICE | {"text": "reworded"}, BOB, transfer("bob", 5, 6), opening_minor=20)
+    for each in statement, statement_of(transfer(day=3)), statement:
+        await office.call("ImportStatement", await office.request_for(each))
+    assert (office.bank.gains(), await office.account()) == ([40, 5], ("2027-01-06", 75))
+    assert [found.state for found in await office.unmatched()] == [State.POSSIBLE_DUPLICATE]
+    assert all(row.credited_sequence for row in await office.rows() if not row.is_open)
+
+
+async def test_a_deposit_of_an_earlier_release_is_not_repeated_after_a_recovery_has_lost_its_record(office):
+    await import_as_legacy(office, ALICE, credited=1, is_lost=True)
+    assert await office.upload(ALICE, transfer("bob", 5, 6)) == [State.CREDITED] * 2
+    assert (office.bank.gains(), await office.account()) == ([20, 5], ("2027-01-06", 25))
+
+
+@pytest.mark.parametrize("is_begun", [False, True])
+async def test_a_proposal_of_an_earlier_release_can_be_finished(office, is_begun):
+    if is_begun:
+        await import_as_legacy(office, ALICE, BOB, credited=1)
+    entries = [ALICE | {"account": "alice@HDFC"}, BOB | {"account": "bob@HDFC"}]
+    request = pb.ImportStatementRequest(statement={"iban": IBAN, "entries": entries}, actor="dave")
+    assert len(await IMPORT_STATEMENT.list_steps(request, office.gateway.engine, 0)) == 2
+    token = current_approval.set(Approval(0, is_finishing=is_begun))
+    for _ in range(2):
+        await office.call("ImportStatement", request)
+    current_approval.reset(token)
+    assert (office.bank.gains(), await office.account()) == ([20, 30], ("", 0))
+    await office.upload(ALICE, BOB)
+    assert (office.bank.gains(), await office.account()) == ([20, 30], ("2027-01-05", 50))

@@ -20,7 +20,7 @@ from nodes.gateway.services.bulk_funding.attempts import Series
 from nodes.gateway.services.proposals import store as proposal_store
 from nodes.presentation import cautions
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
-from tests.support.gateway.bank_statements import IBAN, give_iban, transfer
+from tests.support.gateway.bank_statements import give_iban, statement_of, transfer
 from tests.support.gateway.calling import refusal
 from tests.support.gateway.desk import AS_DAVE, DEPOSIT
 from tests.support.gateway.desk import desk as desk
@@ -257,7 +257,7 @@ async def test_the_approver_reads_the_errors_that_would_have_stopped_the_console
 
 async def import_of(desk, *entries):
     await desk.gateway.engine.query(give_iban)
-    statement = bank_statement_pb2.BankStatement(iban=IBAN, entries=entries)
+    statement = bank_statement_pb2.BankStatement(**statement_of(*entries))
     request = request_import(
         statement, (await desk.call(desk.dave, "PreviewStatement", statement=statement)).transfers
     )
