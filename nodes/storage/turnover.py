@@ -164,6 +164,15 @@ def window_turnover_query(is_in: str, collation: str) -> str:
     """Like `turnover_query`, for `GatewayStore.window_turnover`. ``collation`` must order text by code point."""
     # The concatenation keeps PostgreSQL from walking a user's whole history in an index.
     party = f"({{party}} || '') COLLATE {collation}"
+    return _window_query(is_in, '"user" > $1 AND "user" <= $2', f"{party} > $1 AND {party} <= $2", "$3", "$4")
+
+
+def turnover_until_query(is_in: str, names: str) -> str:
+    """Like `turnover_query`, for `GatewayStore.turnover_until`. ``names`` tests for the JSON array $1."""
+    return _window_query(is_in, f'"user" {names}', f"({{party}} || '') {names}", "0", "$2")
+
+
+def _window_query(is_in: str, has_user: str, has_party: str, after: str, until: str) -> str:
     return f"""
     WITH RECURSIVE days (day) AS (
         SELECT min(day) FROM turnover
@@ -174,11 +183,12 @@ def window_turnover_query(is_in: str, collation: str) -> str:
         min(first_sequence), max(last_sequence)
     FROM (
         SELECT {_STORED} FROM turnover WHERE day {is_in.format("SELECT day FROM days")}
-            AND "user" > $1 AND "user" <= $2 AND first_sequence <= $4
+            AND {has_user} AND first_sequence <= {until}
         UNION ALL
-        {_select_movements(f"sequence > {_PROGRESS} AND sequence <= $4 AND {party} > $1 AND {party} <= $2")}
+        {_select_movements(f"sequence > {_PROGRESS} AND sequence <= {until} AND {has_party}")}
     ) AS movements GROUP BY "user", bank, is_credit,
-        CASE WHEN last_sequence <= $3 THEN -2 WHEN first_sequence > $3 AND last_sequence <= $4 THEN -1 ELSE day END
+        CASE WHEN last_sequence <= {after} THEN -2
+        WHEN first_sequence > {after} AND last_sequence <= {until} THEN -1 ELSE day END
     """  # noqa: S608
 
 

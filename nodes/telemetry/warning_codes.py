@@ -34,6 +34,8 @@ class WarningCode(StrEnum):
     ACCOUNTS_PENDING = auto()
     ACCOUNT_REFUSED = auto()
     CAP_NEARLY_REACHED = auto()
+    SHORTFALL = auto()
+    BANK_STATEMENT_OVERDUE = auto()
     COMMIT_LOG_BEHIND = auto()
     COMMIT_LOG_HUNG = auto()
     COMMIT_LOG_UNWRITABLE = auto()

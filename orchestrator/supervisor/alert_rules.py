@@ -38,6 +38,8 @@ _WORDING: dict[str, tuple[str, str]] = {
     UNBALANCED: ("the ledgers do not balance", "Run `cluster audit` at once."),
     WarningCode.WEB_NOT_SERVING: ("it is down, or keeps crashing", "Find the cause in `cluster events`."),
     WarningCode.DISK_NEARLY_FULL: ("its disk is nearly full, so payments are refused", "Free some disk space."),
+    WarningCode.SHORTFALL: ("the real money does not cover the balances", "Open Reconciliation in the console."),
+    WarningCode.BANK_STATEMENT_OVERDUE: ("a bank statement is overdue", "Upload it under Top-ups in the console."),
     WarningCode.DISK_FILLING: ("a disk will soon be full", "Enlarge that disk, or move something off it."),
     WarningCode.PUBLIC_URL_FAILING: ("a public URL does not work", "Check the reverse proxy and its certificate."),
     WarningCode.PUBLIC_CERTIFICATE_EXPIRING: ("a public certificate expires soon", "Renew it."),

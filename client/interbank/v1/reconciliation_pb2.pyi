@@ -107,9 +107,7 @@ class _ReconciliationItemKindEnumTypeWrapper(google.protobuf.internal.enum_type_
     RECONCILIATION_ITEM_KIND_EARLIER_CASH: _ReconciliationItemKind.ValueType  # 5
     """The cash that was paid into the real account before its first statement."""
     RECONCILIATION_ITEM_KIND_INITIAL_BALANCE: _ReconciliationItemKind.ValueType  # 6
-    """The balance with which `account` was opened. Without an account, it is the total for the accounts of whose
-    opening the gateway has no record.
-    """
+    """The balance with which `account` was opened."""
     RECONCILIATION_ITEM_KIND_CREDIT: _ReconciliationItemKind.ValueType  # 7
     """A credit on the real account that none of the following kinds describes."""
     RECONCILIATION_ITEM_KIND_CASH_PAID_IN: _ReconciliationItemKind.ValueType  # 8
@@ -154,9 +152,7 @@ RECONCILIATION_ITEM_KIND_OPENING_BALANCE: ReconciliationItemKind.ValueType  # 4
 RECONCILIATION_ITEM_KIND_EARLIER_CASH: ReconciliationItemKind.ValueType  # 5
 """The cash that was paid into the real account before its first statement."""
 RECONCILIATION_ITEM_KIND_INITIAL_BALANCE: ReconciliationItemKind.ValueType  # 6
-"""The balance with which `account` was opened. Without an account, it is the total for the accounts of whose
-opening the gateway has no record.
-"""
+"""The balance with which `account` was opened."""
 RECONCILIATION_ITEM_KIND_CREDIT: ReconciliationItemKind.ValueType  # 7
 """A credit on the real account that none of the following kinds describes."""
 RECONCILIATION_ITEM_KIND_CASH_PAID_IN: ReconciliationItemKind.ValueType  # 8

@@ -69,15 +69,19 @@ class SnapshotManager(SnapshotBarrier):
         self._confirm_lease = confirm_lease
         self._lock = asyncio.Lock()
 
-    async def take(self, *, retain_state: bool = False) -> Snapshot:
-        """Take a snapshot of the banks that respond. Raises `SnapshotUnavailable`."""
+    async def take(self, *, retain_state: bool = False, awaited: str = "") -> Snapshot:
+        """Take a snapshot of the banks that respond. Raises `SnapshotUnavailable`.
+
+        It waits briefly for every unavailable bank, or only for the bank ``awaited`` if one is named.
+        """
         deadline_s = time.monotonic() + _RETRY_FOR_S
         while True:
             connected, is_last = self._coordinator.connected, time.monotonic() >= deadline_s
-            if is_last or (connected and all(connected.values())):
+            if is_last or connected.get(awaited) or (connected and all(connected.values())):
                 async with self._lock:
                     snapshot = await self._attempt(retain_state)
-                if not snapshot.absent or time.monotonic() >= deadline_s:
+                is_complete = awaited not in snapshot.absent if awaited else not snapshot.absent
+                if is_complete or time.monotonic() >= deadline_s:
                     return snapshot
             await asyncio.sleep(_RETRY_INTERVAL_S)
 

@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from interbank.v1 import operator_pb2 as pb
@@ -10,7 +10,7 @@ from nodes.core.clocks import describe_offset
 from nodes.core.models import Reason
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.monitoring.balance_monitor import BalanceMonitor
-from nodes.telemetry.warning_codes import WarningCode, add_warning
+from nodes.telemetry.warning_codes import NodeWarning, WarningCode, add_warning
 
 
 @dataclass
@@ -20,6 +20,7 @@ class GatewayStatusReporter:
     engine: PaymentEngine
     balance_monitor: BalanceMonitor
     describe_access: Callable[[pb.GetStatusResponse], None] = lambda _: None
+    list_books_warnings: Callable[[], Iterable[NodeWarning]] = tuple
     is_ready: bool = False
 
     def describe(self, status: pb.GetStatusResponse) -> None:
@@ -69,6 +70,8 @@ class GatewayStatusReporter:
             )
         gateway.diverged_banks.extend(each.name for each in connections if each.divergence)
         self.describe_access(status)
+        for warning in self.list_books_warnings():
+            add_warning(status, warning.code, warning.text, warning.subject)
 
     def _describe_conflicts(self, status: pb.GetStatusResponse) -> None:
         coordinator, connections = self.engine.coordinator, self.engine.banks.connections.values()

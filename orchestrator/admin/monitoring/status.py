@@ -138,7 +138,8 @@ def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
     gateway runs. After a recovery, or after an upgrade of a cluster with a long history, the gateway already
     serves while it rewrites its logs. A bank that has only just connected to the gateway has not had time to
     resolve the transactions that were in doubt when it stopped, or to take part in a balance check. A backup
-    that was missed or has failed is only now being made up. The inspector's warnings say nothing about the start.
+    that was missed or has failed is only now being made up. The warnings of the inspector, and those about the
+    real money, say nothing about the start.
     """
 
     def is_expected(warning: NodeWarning) -> bool:
@@ -147,6 +148,8 @@ def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
         return warning.code in (
             WarningCode.COMMIT_LOG_BEHIND,
             WarningCode.TRANSACTION_LOG_BEHIND,
+            WarningCode.SHORTFALL,
+            WarningCode.BANK_STATEMENT_OVERDUE,
             WarningCode.ALERTS_FAILING,
             WarningCode.HEARTBEAT_FAILING,
             *_INSPECTION_WARNINGS,

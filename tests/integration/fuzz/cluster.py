@@ -53,6 +53,7 @@ from interbank.v1 import (
     passkey_pb2_grpc,
     payment_pb2_grpc,
     proposal_pb2_grpc,
+    reconciliation_pb2_grpc,
     registry_pb2_grpc,
     settlement_pb2_grpc,
     webhook_pb2_grpc,
@@ -102,6 +103,7 @@ from nodes.gateway.services.payments.service import PaymentService
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.proposals.gate import ApprovalGate
 from nodes.gateway.services.proposals.service import ProposalService
+from nodes.gateway.services.reconciliation.service import ReconciliationService
 from nodes.gateway.services.settlement.service import SettlementService
 from nodes.gateway.services.users.enrolment import CustomerService
 from nodes.gateway.services.users.service import AdminService
@@ -177,6 +179,7 @@ SERVICES = {
         "interbank.v1.ApiKeyService",
         "interbank.v1.ApiKeyAdminService",
         "interbank.v1.BankStatementService",
+        "interbank.v1.ReconciliationService",
         "interbank.v1.CheckoutService",
         "interbank.v1.FeedService",
         "interbank.v1.FileService",
@@ -636,6 +639,8 @@ class FuzzCluster:
         operator_pb2_grpc.add_OperatorServiceServicer_to_server(operator, services)
         statements = BankStatementService(self.gateway, audit_log, Funder(self.gateway, submitter, "INR"))
         bank_statement_pb2_grpc.add_BankStatementServiceServicer_to_server(statements, services)
+        reconciliation = ReconciliationService(self.gateway, "INR")
+        reconciliation_pb2_grpc.add_ReconciliationServiceServicer_to_server(reconciliation, services)
         settlement = SettlementService(self.gateway, audit_log, submitter)
         settlement_pb2_grpc.add_SettlementServiceServicer_to_server(settlement, services)
         servicers = (

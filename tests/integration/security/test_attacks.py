@@ -264,6 +264,11 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
         for kind, name in ((CLIENT, "shell"), (BANK, "HDFC"))
     ),
     *(
+        (f"{name} calls {rpc}", call(f"ReconciliationService/{rpc}", kind, name), CODE.PERMISSION_DENIED)
+        for rpc in ("GetReconciliation", "ListReconciliationItems")
+        for kind, name in ((CLIENT, "shell"), (BANK, "HDFC"))
+    ),
+    *(
         (f"{name} calls {rpc}", call(f"SettlementService/{rpc}", kind, name), CODE.PERMISSION_DENIED)
         for rpc in ("ListWindows", "GetWindow", "ListWindowAccounts", "CloseWindow", "SettleWindow")
         for kind, name in ((CLIENT, "shell"), (BANK, "HDFC"))

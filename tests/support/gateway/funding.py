@@ -3,6 +3,7 @@
 from interbank.blocking import run_without_loop
 from interbank.v1 import bank_pb2
 from nodes.bank import batch as bank_batch
+from nodes.bank.engine import snapshot_to_proto
 from nodes.gateway.banks.handshake import Challenge
 from nodes.storage import database_at
 from nodes.wire.codec import votes_to_proto
@@ -46,8 +47,13 @@ class LedgerConnection(FakeConnection):
             batch = self._held.pop(0)
             prepares, decisions = batch.prepares, batch.decisions
             event = bank_batch.Received(prepares, [True] * len(prepares), decisions, None, 1)
+            event.snapshot_number = batch.barrier.snapshot_number if batch.barrier else 0
             run_without_loop(bank_batch.process_batch(self.state, [event], 2, responses.append))
         for response in responses:
+            if response.snapshot:
+                snapshot = snapshot_to_proto(response.snapshot, self.name)
+                snapshot.has_own_ledger = self.has_own_ledger
+                self._engine.bank_responded(self.name, bank_pb2.TransactResponse(snapshot=snapshot))
             if response.votes:
                 votes = votes_to_proto(response.votes)
                 self._engine.bank_responded(self.name, bank_pb2.TransactResponse(votes=votes))
@@ -63,6 +69,7 @@ class LedgerConnection(FakeConnection):
         page = await self.list_balances("", 10)
         return bank_pb2.GetBalancesResponse(
             balances=[balance for balance in page.balances if balance.account == f"{user}@{self.name}"],
+            opening_minor=OPENING_MINOR if user in ("alice", "bob") else 0,
             has_own_ledger=self.has_own_ledger,
             ceiling_room_minor=self.ceiling_room_minor,
         )

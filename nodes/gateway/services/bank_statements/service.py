@@ -10,7 +10,7 @@ declines that preceded it, so finishing a proposal never retries a decline that 
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import aclosing, asynccontextmanager
 
 from msgspec.structs import replace
@@ -58,13 +58,23 @@ _PAGE_TOKEN = re.compile(f"([0-9-]{{10}})_({ID_PATTERN})")
 
 
 class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer):
-    """Implements bank_statement.proto for one term of leadership."""
+    """Implements bank_statement.proto for one term of leadership.
 
-    def __init__(self, engine: PaymentEngine, audit: PaymentAuditLog, funder: Funder) -> None:
+    ``on_change`` is called after each call that may have changed the records, even if the call has failed.
+    """
+
+    def __init__(
+        self,
+        engine: PaymentEngine,
+        audit: PaymentAuditLog,
+        funder: Funder,
+        on_change: Callable[[], None] = lambda: None,
+    ) -> None:
         self._engine = engine
         self._audit = audit
         self._funder = funder
         self._lock = asyncio.Lock()
+        self._on_change = on_change
 
     async def PreviewStatement(
         self, request: pb.PreviewStatementRequest, context: Context
@@ -176,7 +186,10 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
         """Keep two imports from both finding a transfer new, and an import from crediting a dismissed one."""
         async with self._lock:
             await self._engine.confirm_lease()  # It follows any commit that a cancelled call has queued.
-            yield
+            try:
+                yield
+            finally:
+                self._on_change()
 
     async def _deposit(
         self, deposits: Sequence[tuple[BankTransfer, str]], actor: str, others: Iterable[str] = ()

@@ -11,6 +11,7 @@ about an account without one, which is in the bank's own ledger, or was created 
 
 import re
 from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -28,6 +29,8 @@ from nodes.gateway.services.account_statements.statements import balance_changes
 from nodes.gateway.services.payments.lookup import find_window
 from nodes.rpc.errors import RETRY_AFTER_S, Unavailable, invalid_fields
 from nodes.rpc.scans import start_scan
+from nodes.storage.copy import pages
+from nodes.storage.interface import GatewayStore
 from nodes.storage.search import terms
 from nodes.storage.search.reader import Found, search
 from nodes.storage.turnover import DAY_US, Turnover
@@ -101,6 +104,43 @@ async def list_window_accounts(
             return page
 
 
+async def read_closing_balances(
+    engine: PaymentEngine, window: Window, bank: str, users: Sequence[str]
+) -> dict[str, int]:
+    """Return the balance of each user's account at ``bank`` at the end of a window, by user.
+
+    An initial balance without an OPEN is not included.
+    """
+
+    async def read(names: list[str], state: ReadState) -> dict[tuple[str, str], _Account]:
+        accounts = defaultdict(_Account, {(name, bank): _Account() for name in names})
+        await _add_records(state.store, window, accounts, await state.store.turnover_until(names, window.until))
+        return accounts
+
+    window, balances = replace(window, after=0), dict[str, int]()
+    for names in pages(users, _STEP_USERS):
+        balances |= await _close_accounts(engine, window, bank, await engine.read(partial(read, names)))
+    return balances
+
+
+async def page_closing_balances(
+    engine: PaymentEngine, window: Window, bank: str, after: str
+) -> tuple[dict[str, int], str]:
+    """Like `read_closing_balances`, for a few users after ``after``. Also return the next ``after``, or ""."""
+    window = replace(window, after=0)
+    accounts, last = await engine.read(partial(_read_step, window, after, False))
+    return await _close_accounts(engine, window, bank, accounts), "" if last == _AFTER_ALL_NAMES else last
+
+
+async def _close_accounts(
+    engine: PaymentEngine, window: Window, bank: str, accounts: dict[tuple[str, str], _Account]
+) -> dict[str, int]:
+    own = {user: account for (user, held_at), account in sorted(accounts.items()) if held_at == bank}
+    for user, account in own.items():
+        await _add_divided_days(engine, window, user, bank, account)
+    return {user: account.opening_minor + account.in_minor - account.out_minor for user, account in own.items()}
+
+
 async def _read_step(
     window: Window, after: str, merchants_only: bool, state: ReadState
 ) -> tuple[dict[tuple[str, str], _Account], str]:
@@ -117,9 +157,21 @@ async def _read_step(
             is_pending = listed.bank in pending.get(user.name, ())
             accounts[user.name, listed.bank] = _Account(user.merchant, names.get(user.name, ""), is_pending)
     # This also finds the users whose payments a recovery has rescued, but whose registration it has lost.
-    for name, turnover in await store.window_turnover(after, last, window.after, window.until):
-        if merchants_only and not any(user.name == name for user in users):
-            continue
+    turnovers = await store.window_turnover(after, last, window.after, window.until)
+    if merchants_only:
+        turnovers = [(name, turnover) for name, turnover in turnovers if any(user.name == name for user in users)]
+    await _add_records(store, window, accounts, turnovers)
+    return accounts, last
+
+
+async def _add_records(
+    store: GatewayStore,
+    window: Window,
+    accounts: defaultdict[tuple[str, str], _Account],
+    turnovers: Iterable[tuple[str, Turnover]],
+) -> None:
+    """Add the turnover of the undivided days, and the initial balances."""
+    for name, turnover in turnovers:
         account, sign = accounts[name, turnover.bank], 1 if turnover.is_credit else -1
         if any(turnover.first_sequence <= end < turnover.last_sequence for end in (window.after, window.until)):
             account.divided.append(turnover)
@@ -131,7 +183,6 @@ async def _read_step(
                 account = accounts[name, decision.transaction.payee_bank]
                 account.has_open = True
                 account.add(window, decision.sequence, decision.transaction.amount_minor)
-    return accounts, last
 
 
 async def _add_divided_days(
@@ -139,13 +190,24 @@ async def _add_divided_days(
 ) -> None:
     for turnover in account.divided:
         after, until = turnover.first_sequence - 1, min(turnover.last_sequence, window.until)
+        # If the window ends late in the day, it is cheaper to take the day's total, less what has followed.
+        is_late = window.after <= after and turnover.last_sequence - until < until - after
+        if is_backwards := is_late and account.is_in_use:
+            account.add(window, until, turnover.sum_minor if turnover.is_credit else -turnover.sum_minor)
+            after, until = until, turnover.last_sequence
         limit = min(turnover.movement_count + 1, _STEP_DECISIONS)  # Most accounts have few movements in a day.
         while after < until and (decisions := await engine.read(partial(_read_history, user, after, limit))):
             after, limit = decisions[-1].sequence, min(4 * limit, _STEP_DECISIONS)
             for decision, changed_bank, change_minor in balance_changes(user, decisions):
                 key = decision.decided_at_us // DAY_US, changed_bank, change_minor > 0
-                if key == (turnover.day, bank, turnover.is_credit) and decision.sequence <= until:
+                if key != (turnover.day, bank, turnover.is_credit) or decision.sequence > until:
+                    continue
+                if not is_backwards:
                     account.add(window, decision.sequence, change_minor)
+                elif turnover.is_credit:
+                    account.in_minor -= change_minor
+                else:
+                    account.out_minor += change_minor
 
 
 async def _read_history(user: str, after: int, limit: int, state: ReadState) -> list[Decision]:

@@ -40,7 +40,7 @@ def read_balances(cluster, window, *, own_ledger="", absent=""):
 
 @pytest.mark.slow
 def test_each_window_sums_its_own_deposits_and_withdrawals(tmp_path, monkeypatch):
-    monkeypatch.setattr(window_balances, "_PAGE_SIZE", 2)
+    monkeypatch.setattr("nodes.storage.books.STEP_ROWS", 2)
     cluster, windows = InProcessCluster(tmp_path), []
     for number in range(3):
         cluster.pay(100, payee_bank="SBI")

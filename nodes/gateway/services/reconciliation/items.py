@@ -1,0 +1,281 @@
+"""Lists the items of one line of a reconciliation, a page at a time.
+
+A line's items come from up to three sources, each newest first: the entries, the deposits and withdrawals, and a
+short list of everything else. A page merges them by date, and its `Cursor` says how far it has read each source.
+The gateway keeps nothing between two pages.
+"""
+
+from collections.abc import Iterator, Mapping
+from datetime import date, timedelta
+from functools import partial
+from heapq import merge
+from itertools import islice
+from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from interbank.names import format_transaction_id
+from interbank.v1 import reconciliation_pb2 as pb
+from nodes.core.closed_loop import reconciliation as rules
+from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition
+from nodes.core.closed_loop.batches import account_of
+from nodes.core.closed_loop.reconciliation import EntryFacts, FundingFacts, Line, Signs
+from nodes.core.models import Decision
+from nodes.gateway.batch import ReadState
+from nodes.gateway.registry.people import read_owner_names
+from nodes.gateway.services.bulk_funding.attempts import load_outcomes
+from nodes.gateway.services.reconciliation.books import Books, local_day
+from nodes.gateway.services.settlement.accounts import page_closing_balances
+from nodes.rpc.scans import start_scan
+from nodes.storage.books import AFTER_ALL_ENTRIES, BEFORE_ALL_ENTRIES, FundingScope, Position
+from nodes.storage.interface import GatewayStore
+
+PAGE_ITEMS = 200
+_RECALL_DAYS = timedelta(days=60)
+_DISPOSITIONS = {
+    Disposition.UNSPECIFIED: pb.RECONCILIATION_ITEM_KIND_CREDIT,
+    Disposition.CASH_PAID_IN: pb.RECONCILIATION_ITEM_KIND_CASH_PAID_IN,
+    Disposition.OWN_MONEY: pb.RECONCILIATION_ITEM_KIND_OWN_MONEY,
+    Disposition.SENT_BACK: pb.RECONCILIATION_ITEM_KIND_SENT_BACK,
+    Disposition.DEPOSITED_BY_HAND: pb.RECONCILIATION_ITEM_KIND_DEPOSITED_BY_HAND,
+}
+
+
+class Cursor(Struct, frozen=True):
+    """Where the next page begins."""
+
+    funding_until: int
+    entries_before: Position = AFTER_ALL_ENTRIES
+    others: int = 0
+    """The number of items of the short list that earlier pages contained."""
+    member: str = ""
+    """The last user name that the pages of the members' balances have covered."""
+
+
+class _Found(NamedTuple):
+    """An item, and the fields of the `Cursor` that follows it."""
+
+    item: pb.ReconciliationItem
+    progress: Mapping[str, object]
+    recall: BankTransfer | None = None
+
+
+async def list_items(
+    books: Books, line: Line, initial_minor: Mapping[str, int], cursor: Cursor
+) -> tuple[list[pb.ReconciliationItem], Cursor | None]:
+    """Return a page, and the cursor of the next one, if there is one. See `Books.add_up` for ``initial_minor``."""
+    if line is Line.MEMBERS:
+        items, following = await _list_members(books, initial_minor, cursor)
+    else:
+        items, following = await _merge_sources(books, line, initial_minor, cursor)
+    names = await read_owner_names(books.engine, {item.account for item in items if item.account})
+    for item in items:
+        item.name = names.get(item.account) or item.name
+    return items, following
+
+
+async def _list_members(
+    books: Books, initial_minor: Mapping[str, int], cursor: Cursor
+) -> tuple[list[pb.ReconciliationItem], Cursor | None]:
+    """List the balances that are not zero, by user name."""
+    has_time, cut, after, items = start_scan(), books.cut, cursor.member, list[pb.ReconciliationItem]()
+    merchants = {user.name for user in await books.read_merchant_records()}
+    while True:
+        balances, after = await page_closing_balances(books.engine, cut.window, cut.bank, after)
+        for user, recorded_minor in balances.items():
+            if user not in merchants and (balance_minor := recorded_minor + initial_minor.get(user, 0)):
+                items.append(_of_account(books, pb.RECONCILIATION_ITEM_KIND_BALANCE, user, balance_minor))
+        if not after or len(items) >= PAGE_ITEMS or not has_time():
+            return items, replace(cursor, member=after) if after else None
+
+
+async def _merge_sources(
+    books: Books, line: Line, initial_minor: Mapping[str, int], cursor: Cursor
+) -> tuple[list[pb.ReconciliationItem], Cursor | None]:
+    others = sorted(await _list_others(books, line, initial_minor), key=lambda item: item.date, reverse=True)
+    sources = (
+        await _list_entries(books, line, cursor.entries_before),
+        await _list_funding(books, line, cursor.funding_until),
+        [_Found(item, {"others": count}) for count, item in enumerate(others, 1) if count > cursor.others],
+    )
+    page = list(islice(merge(*sources, key=lambda found: found.item.date, reverse=True), PAGE_ITEMS))
+    for found in page:
+        cursor = replace(cursor, **found.progress)
+        if found.recall:
+            await books.engine.read(partial(_name_recalled_deposit, found.recall, found.item))
+    return [found.item for found in page], cursor if sum(map(len, sources)) > len(page) else None
+
+
+# -- entries --------------------------------------------------------------------
+
+
+async def _list_entries(books: Books, line: Line, before: Position) -> list[_Found]:
+    """Return one entry more than a page holds, if there are as many."""
+    every = map(EntryFacts, range(2 ** len(EntryFacts)))
+    signs = {facts: sign for facts in every if (sign := rules.classify_entry(facts).get(line))}
+    found = list[tuple[EntryFacts, BankTransfer]]()
+
+    async def read(before: Position, state: ReadState) -> Position:
+        reader, room = state.store.books, PAGE_ITEMS + 1 - len(found)
+        first = await reader.find_entry_step(books.cut.bank, before)
+        found.extend(await reader.list_entries(books.entry_scope, first, before, signs, room))
+        return first
+
+    while signs and before != BEFORE_ALL_ENTRIES and len(found) <= PAGE_ITEMS:
+        before = await books.engine.read(partial(read, before))
+    sequences = [transfer.credited_sequence or books.credited.get(transfer.id, 0) for _, transfer in found]
+    deposits = await books.engine.read(lambda state: state.store.books.load_decisions({*sequences} - {0}))
+    return [
+        _Found(
+            _describe_entry(transfer, signs[facts], deposits.get(sequence)),
+            {"entries_before": (transfer.booking_date, transfer.id)},
+            transfer if transfer.is_reversed and not transfer.is_credit else None,
+        )
+        for (facts, transfer), sequence in zip(found, sequences, strict=True)
+    ]
+
+
+def _describe_entry(transfer: BankTransfer, sign: int, deposit: Decision | None) -> pb.ReconciliationItem:
+    kinds = (
+        (not transfer.is_credit and transfer.is_reversal, pb.RECONCILIATION_ITEM_KIND_RECALL),
+        (not transfer.is_credit, pb.RECONCILIATION_ITEM_KIND_DEBIT),
+        (deposit, pb.RECONCILIATION_ITEM_KIND_CREDIT),
+        (transfer.disposition, _DISPOSITIONS[transfer.disposition]),
+        (transfer.is_reversal, pb.RECONCILIATION_ITEM_KIND_RETURNED_DEBIT),
+        (transfer.is_reversed, pb.RECONCILIATION_ITEM_KIND_REVERSED_CREDIT),
+    )
+    item = pb.ReconciliationItem(
+        kind=next((kind for applies, kind in kinds if applies), pb.RECONCILIATION_ITEM_KIND_CREDIT),
+        date=transfer.booking_date,
+        amount_minor=sign * transfer.amount_minor,
+        account=transfer.account,
+        name=transfer.counterparty,
+        note=transfer.text,
+        transfer_id=transfer.id,
+        bank_reference=transfer.bank_reference,
+    )
+    if deposit:
+        _name_deposit(item, deposit)
+    return item
+
+
+def _name_deposit(item: pb.ReconciliationItem, deposit: Decision) -> None:
+    item.account = account_of(deposit.transaction)
+    item.transaction_id = format_transaction_id(*deposit.transaction.key)
+
+
+async def _name_recalled_deposit(recall: BankTransfer, item: pb.ReconciliationItem, state: ReadState) -> None:
+    """Name the deposit of the credit that a recall has taken back. Staff may have assigned it to any account."""
+    if (credit := await _find_recalled(state.store, recall)) is None:
+        return
+    outcome = (await load_outcomes(state.store, [credit.row_id])).get(credit.row_id)
+    if outcome and outcome.is_committed:
+        _name_deposit(item, outcome)
+
+
+async def _find_recalled(store: GatewayStore, recall: BankTransfer) -> BankTransfer | None:
+    """Return the likeliest other half of a pair. The records say only that both halves have been paired."""
+
+    def likeness(credit: BankTransfer) -> tuple[bool, bool, str]:
+        has_bank_reference = bool(recall.bank_reference) and credit.bank_reference == recall.bank_reference
+        return has_bank_reference, credit.reference == recall.reference, credit.booking_date
+
+    first_day = max(date.fromisoformat(recall.booking_date), date.min + _RECALL_DAYS) - _RECALL_DAYS
+    found = await store.books.read_reversed_credits(recall, first_day.isoformat())
+    possible = (it for it in found if not (it.reference and recall.reference) or it.reference == recall.reference)
+    return max(possible, key=likeness, default=None)
+
+
+# -- deposits and withdrawals ---------------------------------------------------
+
+
+async def _list_funding(books: Books, line: Line, until: int) -> list[_Found]:
+    """Return one transaction more than a page holds, if there are as many."""
+    every = map(FundingFacts, range(2 ** len(FundingFacts)))
+    signs = {facts: sign for facts in every if (sign := books.classify_funding(facts).get(line))}
+    found = list[tuple[FundingFacts, Decision]]()
+
+    async def read(scope: FundingScope, state: ReadState) -> None:
+        found.extend(await state.store.books.list_funding(scope, signs, PAGE_ITEMS + 1 - len(found)))
+
+    async for scope in books.funding_steps(until if signs else 0):
+        await books.engine.read(partial(read, scope))
+        if len(found) > PAGE_ITEMS:
+            break
+    return [
+        _Found(_describe_funding(books, facts, signs[facts], decision), {"funding_until": decision.sequence - 1})
+        for facts, decision in found
+    ]
+
+
+def _describe_funding(books: Books, facts: FundingFacts, sign: int, decision: Decision) -> pb.ReconciliationItem:
+    transaction = decision.transaction
+    kinds = (
+        (FundingFacts.WITHDRAWAL, pb.RECONCILIATION_ITEM_KIND_WITHDRAWAL),
+        (FundingFacts.INITIAL_BALANCE, pb.RECONCILIATION_ITEM_KIND_INITIAL_BALANCE),
+        (FundingFacts.OF_CASHIER, pb.RECONCILIATION_ITEM_KIND_HAND_IN),
+    )
+    return pb.ReconciliationItem(
+        kind=next((kind for fact, kind in kinds if fact in facts), pb.RECONCILIATION_ITEM_KIND_DEPOSIT),
+        date=local_day(decision.decided_at_us, books.cut.time_zone).isoformat(),
+        amount_minor=sign * transaction.amount_minor,
+        account=account_of(transaction),
+        note=transaction.memo,
+        transaction_id=format_transaction_id(*transaction.key),
+        actor=transaction.actor,
+    )
+
+
+# -- everything else ------------------------------------------------------------
+
+
+async def _list_others(books: Books, line: Line, initial_minor: Mapping[str, int]) -> list[pb.ReconciliationItem]:
+    items = []
+    for signs, item in _describe_figures(books, initial_minor):
+        if item.amount_minor and line in signs:
+            item.amount_minor *= signs[line]
+            items.append(item)
+    if line not in (Line.STALLS, Line.CASH_IN_DRAWERS, Line.CASH_IN_OFFICE):
+        return items
+    stalls, cashiers, floats = await books.read_merchants(initial_minor)
+    kind, amounts_minor = {
+        Line.STALLS: (pb.RECONCILIATION_ITEM_KIND_BALANCE, stalls),
+        Line.CASH_IN_DRAWERS: (pb.RECONCILIATION_ITEM_KIND_DRAWER, {n: floats[n] - cashiers[n] for n in cashiers}),
+        Line.CASH_IN_OFFICE: (pb.RECONCILIATION_ITEM_KIND_FLOAT, {name: -floats[name] for name in floats}),
+    }[line]
+    return items + [_of_account(books, kind, user, amount) for user, amount in amounts_minor.items() if amount]
+
+
+def _describe_figures(
+    books: Books, initial_minor: Mapping[str, int]
+) -> Iterator[tuple[Signs, pb.ReconciliationItem]]:
+    item, account = pb.ReconciliationItem, books.real.account
+    for correction in reversed(books.real.corrections):
+        yield (
+            rules.CORRECTION,
+            item(
+                kind=pb.RECONCILIATION_ITEM_KIND_CORRECTION,
+                date=correction.booking_date,
+                amount_minor=correction.amount_minor,
+                note=correction.reason,
+                actor=correction.actor,
+            ),
+        )
+    if account:
+        kind = pb.RECONCILIATION_ITEM_KIND_OPENING_BALANCE
+        yield rules.OPENING_BALANCE, item(kind=kind, amount_minor=account.opening_minor)
+    kind = pb.RECONCILIATION_ITEM_KIND_EARLIER_CASH
+    yield rules.EARLIER_CASH, item(kind=kind, amount_minor=books.real.earlier_cash_minor)
+    for user, amount_minor in initial_minor.items():
+        kind = pb.RECONCILIATION_ITEM_KIND_INITIAL_BALANCE
+        yield books.classify_unrecorded(user), _of_account(books, kind, user, amount_minor)
+    for bank, amount_minor in sorted(books.cut.net_paid_minor.items()):
+        kind = pb.RECONCILIATION_ITEM_KIND_OTHER_BANK
+        yield rules.NET_PAID_TO_BANK, item(kind=kind, amount_minor=amount_minor, name=bank)
+
+
+def _of_account(
+    books: Books, kind: "pb.ReconciliationItemKind.ValueType", user: str, amount_minor: int
+) -> pb.ReconciliationItem:
+    return pb.ReconciliationItem(kind=kind, account=f"{user}@{books.cut.bank}", amount_minor=amount_minor)

@@ -1,0 +1,125 @@
+"""Warns of a shortfall, and of a week without a statement, at each bank that has an IBAN.
+
+Only a deposit, a withdrawal, an import or a payment between banks changes a surplus. The monitor checks soon after
+any of the first three, and otherwise rarely. After each check, it rests for many times the check's duration.
+
+Every console can read the gateway's status, including the one that faces the internet, so the warnings contain no
+amounts. They inform, and never block a payment.
+"""
+
+import asyncio
+import time
+from collections.abc import Hashable, Iterable
+from datetime import date
+from functools import partial
+
+from nodes.common.clock import clock
+from nodes.core.closed_loop.reconciliation import Sections, is_statement_overdue
+from nodes.gateway.batch import ReadState
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.registry.live import LiveRegistry
+from nodes.gateway.services.reconciliation.books import Books, Cut, find_cut, load_real_money, local_day
+from nodes.rpc.errors import FailedPrecondition, RpcError
+from nodes.telemetry.logs import EventLog
+from nodes.telemetry.warning_codes import NodeWarning, WarningCode
+
+_POLL_S = 1.0
+_REST_FACTOR = 30
+_INTERVAL_S = 300.0
+
+
+class BooksMonitor:
+    """Keeps the warnings up to date while `run` is running. A check that fails leaves its warning as it was."""
+
+    def __init__(self, engine: PaymentEngine, registry: LiveRegistry, log: EventLog) -> None:
+        self._log = log
+        self._engine = engine
+        self._registry = registry
+        self._changes = 0
+        self._known_minor: dict[str, int] = {}
+        self._texts: dict[tuple[str, WarningCode], str] = {}
+
+    def note_change(self) -> None:
+        """Check soon, because the records of a real account may have changed."""
+        self._changes += 1
+
+    def warnings(self) -> Iterable[NodeWarning]:
+        """Return the warnings of the latest check."""
+        return [NodeWarning(code, text, bank) for (bank, code), text in sorted(self._texts.items()) if text]
+
+    async def run(self) -> None:
+        """Check whenever a result may have changed, until cancelled."""
+        checked, due_s = None, 0.0
+        while True:
+            await asyncio.sleep(_POLL_S)
+            if (seen := self._observe()) != checked or time.monotonic() >= due_s:
+                started_s = time.monotonic()
+                checked, due_s = seen if await self.check() else None, started_s + _INTERVAL_S
+                await asyncio.sleep(min((time.monotonic() - started_s) * _REST_FACTOR, _INTERVAL_S))
+
+    def _observe(self) -> Hashable:
+        """Return a value that changes when a check is due. It is only a hint, so it need not be durable."""
+        coordinator = self._engine.coordinator
+        banks = [
+            (bank.name, bank.iban, coordinator.totals.paid_in.get(bank.name), coordinator.connected.get(bank.name))
+            for bank in self._registry.banks.values()
+            if bank.iban
+        ]
+        return self._changes, clock.is_trusted and local_day(clock.now_us(), coordinator.time_zone), *banks
+
+    async def check(self) -> bool:
+        """Check every bank that has an IBAN. Return False if a check has failed, and is worth repeating."""
+        banks, is_complete = [bank.name for bank in self._registry.banks.values() if bank.iban], True
+        self._texts = {(bank, code): text for (bank, code), text in self._texts.items() if bank in banks}
+        for bank in banks:
+            try:
+                await self._check_bank(bank)
+            except FailedPrecondition:  # The bank keeps its own ledger.
+                self._texts[bank, WarningCode.SHORTFALL] = ""
+            except RpcError:
+                is_complete = False
+            except Exception as error:  # It would end the term, and so stop the payments.
+                self._log.warning("reconciliation_failed", bank=bank, error=repr(error))
+        return is_complete
+
+    async def _check_bank(self, bank: str) -> None:
+        cut = await self._engine.query(partial(find_cut, bank, 0))
+        account = (await self._engine.read(partial(load_real_money, cut))).account
+        if clock.is_trusted:
+            if account:
+                known_through: date | None = date.fromisoformat(account.imported_through)
+            else:
+                known_through = await self._engine.read(partial(_find_first_use, cut))
+            is_overdue = known_through is not None and is_statement_overdue(known_through, cut.last_day)
+            state = f"is imported only up to {account.imported_through}" if account else "has no statement yet"
+            text = f"the real account of {bank} {state}: upload its statements under Top-ups in the console"
+            self._texts[bank, WarningCode.BANK_STATEMENT_OVERDUE] = text if is_overdue else ""
+        if not account:
+            self._texts[bank, WarningCode.SHORTFALL] = ""
+        elif self._engine.coordinator.connected.get(bank):
+            sections = await self._add_up(cut)
+            if not sections.is_explained:  # After a recovery, an import can match old deposits between two steps.
+                sections = await self._add_up(await self._engine.query(partial(find_cut, bank, 0)))
+            self._texts[bank, WarningCode.SHORTFALL] = _describe_shortfall(bank, sections)
+
+    async def _add_up(self, cut: Cut) -> Sections:
+        books = await Books.open(self._engine, cut)
+        return (await books.add_up(await books.read_unrecorded_balances(self._known_minor), None)).sections()
+
+
+async def _find_first_use(cut: Cut, state: ReadState) -> date | None:
+    """Return the day from which an IBAN's first statement is awaited, or None if the cluster is not in use yet."""
+    change, first = await state.store.books.find_iban_change(cut.iban), await state.store.read_decisions(0, 1)
+    if not (change and first):
+        return None
+    day = local_day(max(change.at_us, first[0].decided_at_us), cut.time_zone)
+    legacy_date = await state.store.tables.bank_transfers.last_legacy_date(cut.iban)
+    return max(day, date.fromisoformat(legacy_date)) if legacy_date else day
+
+
+def _describe_shortfall(bank: str, sections: Sections) -> str:
+    if not sections.is_explained:
+        return f"the reconciliation of {bank} does not add up, because its records disagree: run `cluster audit`"
+    if sections.surplus_minor < 0:
+        return f"{bank} holds less real money than it owes: find the cause under Reconciliation in the console"
+    return ""

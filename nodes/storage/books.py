@@ -1,0 +1,268 @@
+"""Adds up the deposits, the withdrawals and the real accounts' entries, in SQL that both databases accept.
+
+The sums read only the indexes ``decision_funding`` and ``bank_transfer_by_bank``, and never a payment. A caller
+walks each index from its newest end, in *steps* of `STEP_ROWS` rows, so that payments continue in between.
+`nodes.core.closed_loop.reconciliation` defines the facts by which the rows are grouped.
+"""
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any, NamedTuple
+
+from msgspec import json
+
+from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition
+from nodes.core.closed_loop.reconciliation import EntryFacts, FundingFacts
+from nodes.core.kinds import ACCOUNT_OPERATIONS
+from nodes.core.models import Decision, Kind
+from nodes.core.users.registry import RegistryChange, User, UserRow
+from nodes.storage.columns import Row
+from nodes.storage.gateway_tables import BANK_TRANSFER, Select
+from nodes.storage.kind_conditions import IS_OPEN, sql_list
+from nodes.storage.registry_tables import Query
+from nodes.storage.turnover import BILLION
+
+STEP_ROWS = 10_000
+
+Position = tuple[str, str]
+"""The booking date and the ID of an entry."""
+BEFORE_ALL_ENTRIES: Position = "", ""
+AFTER_ALL_ENTRIES: Position = "~", ""
+
+
+class EntryScope(NamedTuple):
+    """What decides the `EntryFacts` of the entries of ``bank``. Without an account, ``iban`` is empty."""
+
+    bank: str
+    iban: str
+    first_date: str
+    last_date: str
+    until: int
+    credited_ids: Collection[str]
+    """The entries whose deposits have committed by ``until``, although their records may still be open."""
+
+
+class FundingScope(NamedTuple):
+    """What decides the `FundingFacts` of the transactions of ``bank`` in the range of sequences (after, until]."""
+
+    bank: str
+    after: int
+    until: int
+    start_us: int
+    cashiers: Collection[str]
+    credited: Collection[int]
+    """The sequence numbers of the deposits of `EntryScope.credited_ids`."""
+
+
+def _flags(conditions: Mapping[Any, str]) -> str:
+    return " + ".join(f"CASE WHEN {condition} THEN {flag:d} ELSE 0 END" for flag, condition in conditions.items())
+
+
+_SUMS = f"coalesce(sum(amount_minor / {BILLION}), 0), coalesce(sum(amount_minor % {BILLION}), 0)"
+"""A sum can exceed 64 bits."""
+
+_IS_FUNDING = f"outcome <> 3 AND kind IN {sql_list(ACCOUNT_OPERATIONS)} AND amount_minor > 0"
+"""It must match the condition of the index decision_funding."""
+_FUNDING_FACTS = _flags(
+    {
+        FundingFacts.WITHDRAWAL: f"kind = {Kind.WITHDRAWAL}",
+        FundingFacts.INITIAL_BALANCE: IS_OPEN,
+        FundingFacts.MARKED_AS_CASH: "is_cash",
+        FundingFacts.EARLIER: "decided_at_us < $4",
+        FundingFacts.OF_CASHIER: f"CASE kind WHEN {Kind.WITHDRAWAL} THEN payer ELSE payee END IN ({{5}})",
+    }
+)
+_CREDITS_NO_TRANSFER = """
+NOT EXISTS (SELECT 1 FROM bank_transfer WHERE credited_sequence = decision.sequence)
+AND CAST(sequence AS text) NOT IN ({6})
+"""
+
+_ENTRIES = "(bank, booking_date, id) >= ($1, $2, $3) AND (bank, booking_date, id) < ($1, $4, $5)"
+_NEWEST_ENTRY_FIRST = "ORDER BY bank DESC, booking_date DESC, id DESC"
+_ENTRY_FACTS = _flags(
+    {
+        EntryFacts.CREDIT: "is_credit",
+        EntryFacts.BOOKED: "is_counted AND booking_date <= $8 AND iban = $6",
+        EntryFacts.FORMER: "is_counted AND booking_date <= $8 AND iban <> $6",
+        EntryFacts.CREDITED: "credited_sequence BETWEEN 1 AND $9 OR id IN ({10})",
+        EntryFacts.SET_ASIDE: "is_dismissed OR is_reversed OR is_reversal",
+        EntryFacts.CASH_PAID_IN: f"is_dismissed AND disposition = {Disposition.CASH_PAID_IN:d}",
+        EntryFacts.EARLIER: "booking_date < $7",
+    }
+)
+_IS_TOP_UP = "credited_sequence BETWEEN 1 AND $9 AND is_counted AND booking_date <= $8 AND iban = $6 AND is_credit"
+_TOP_UP = EntryFacts.CREDIT | EntryFacts.BOOKED | EntryFacts.CREDITED
+"""Nearly all entries are booked and credited, and adding them up without grouping is several times faster."""
+_MAY_HAVE_LINE = "(booking_date <= $8 OR credited_sequence BETWEEN 1 AND $9 OR id IN ({10}))"
+
+
+class BooksReader:
+    """Reads what a reconciliation needs.
+
+    ``elements`` is a SQL query for the strings of the JSON array in the parameter ``{}``. ``in_range`` tests
+    whether a decision belongs to the bank $1 and to the sequences ($2, $3], in a form for which the database
+    chooses the index ``decision_funding``.
+    """
+
+    def __init__(self, query: Query, select: Select, elements: str, in_range: str) -> None:
+        self._query, self._select = query, select
+        self._lists = [elements.format(f"${number}") for number in range(12)]
+        self._funding = f"{_IS_FUNDING} AND {in_range}"
+
+    def _with_lists(self, statement: str) -> str:
+        """Replace each ``{N}`` with a query for the elements of the parameter $N."""
+        return statement.format(*self._lists)
+
+    # -- deposits, withdrawals and initial balances -----------------------------
+
+    async def find_funding_step(self, bank: str, after: int, until: int) -> int:
+        """Return the sequence number after which the newest step within (after, until] begins."""
+        select = f"SELECT sequence FROM decision WHERE {self._funding} ORDER BY payee_bank DESC, sequence DESC"  # noqa: S608
+        rows = await self._query(f"{select} LIMIT 1 OFFSET {STEP_ROWS}", bank, after, until)
+        return int(rows[0][0]) if rows else after
+
+    async def sum_paid_in_and_out(self, bank: str, after: int, until: int) -> tuple[int, int]:
+        """Return the sum of the deposits and initial balances in (after, until], and that of the withdrawals."""
+        select = f"SELECT 0, {_SUMS} FROM decision WHERE {self._funding} AND kind <> {Kind.WITHDRAWAL}"  # noqa: S608
+        select += f" UNION ALL SELECT 1, {_SUMS} FROM decision WHERE {self._funding} AND kind = {Kind.WITHDRAWAL}"  # noqa: S608
+        sums = dict(_join_sums(await self._query(select, bank, after, until)))
+        return sums[0], sums[1]
+
+    async def sum_funding(self, scope: FundingScope) -> list[tuple[FundingFacts, int]]:
+        """Return the sums of the transactions that credit no bank transfer, by their facts."""
+        select = f"SELECT {_FUNDING_FACTS}, {_SUMS} FROM decision WHERE {self._funding} AND {_CREDITS_NO_TRANSFER}"  # noqa: S608
+        rows = await self._query(self._with_lists(f"{select} GROUP BY 1"), *_funding_values(scope))
+        return [(FundingFacts(facts), sum_minor) for facts, sum_minor in _join_sums(rows)]
+
+    async def list_funding(
+        self, scope: FundingScope, wanted: Collection[FundingFacts], limit: int
+    ) -> list[tuple[FundingFacts, Decision]]:
+        """Return the newest ``limit`` of those transactions whose facts are ``wanted``, newest first."""
+        select = f"""
+        SELECT sequence, {_FUNDING_FACTS} FROM decision WHERE {self._funding} AND {_CREDITS_NO_TRANSFER}
+        AND CAST({_FUNDING_FACTS} AS text) IN ({{7}}) ORDER BY payee_bank DESC, sequence DESC LIMIT $8
+        """  # noqa: S608
+        rows = await self._query(self._with_lists(select), *_funding_values(scope), _numbers(wanted), limit)
+        decisions = await self.load_decisions([sequence for sequence, _ in rows])
+        return [(FundingFacts(facts), decisions[sequence]) for sequence, facts in rows]
+
+    async def load_decisions(self, sequences: Collection[int]) -> dict[int, Decision]:
+        """Return the decisions with these sequence numbers, by sequence number."""
+        found = [await self._select("decision", "WHERE sequence = $1", sequence) for sequence in sequences]
+        return {decision.sequence: decision for decisions in found for decision in decisions}
+
+    # -- entries ----------------------------------------------------------------
+
+    async def find_entry_step(self, bank: str, before: Position) -> Position:
+        """Return the position at which the newest step that precedes ``before`` begins."""
+        select = f"SELECT booking_date, id FROM bank_transfer WHERE {_ENTRIES} {_NEWEST_ENTRY_FIRST}"  # noqa: S608
+        rows = await self._query(f"{select} LIMIT 1 OFFSET {STEP_ROWS - 1}", bank, *BEFORE_ALL_ENTRIES, *before)
+        return (rows[0][0], rows[0][1]) if rows else BEFORE_ALL_ENTRIES
+
+    async def sum_entries(
+        self, scope: EntryScope, first: Position, before: Position
+    ) -> list[tuple[EntryFacts, int]]:
+        """Return the sums of the entries from ``first`` until just before ``before``, by their facts."""
+        select = f"""
+        SELECT {_TOP_UP:d}, {_SUMS} FROM bank_transfer WHERE {_ENTRIES} AND {_IS_TOP_UP}
+        UNION ALL SELECT {_ENTRY_FACTS}, {_SUMS} FROM bank_transfer
+        WHERE {_ENTRIES} AND NOT ({_IS_TOP_UP}) AND {_MAY_HAVE_LINE} GROUP BY 1
+        """  # noqa: S608
+        rows = await self._query(self._with_lists(select), *_entry_values(scope, first, before))
+        return [(EntryFacts(facts), sum_minor) for facts, sum_minor in _join_sums(rows)]
+
+    async def list_entries(
+        self, scope: EntryScope, first: Position, before: Position, wanted: Collection[EntryFacts], limit: int
+    ) -> list[tuple[EntryFacts, BankTransfer]]:
+        """Return the newest ``limit`` of those entries whose facts are ``wanted``, newest first."""
+        select = f"""
+        SELECT id, {_ENTRY_FACTS} FROM bank_transfer WHERE {_ENTRIES}
+        {"" if _TOP_UP in wanted else f"AND NOT ({_IS_TOP_UP})"}
+        AND CAST({_ENTRY_FACTS} AS text) IN ({{11}}) {_NEWEST_ENTRY_FIRST} LIMIT $12
+        """  # noqa: S608
+        values = *_entry_values(scope, first, before), _numbers(wanted), limit
+        return [
+            (EntryFacts(facts), transfer)
+            for transfer_id, facts in await self._query(self._with_lists(select), *values)
+            for transfer in await self._select(BANK_TRANSFER, "WHERE id = $1", transfer_id)
+        ]
+
+    async def read_reversed_credits(self, recall: BankTransfer, first_date: str) -> list[BankTransfer]:
+        """Return the reversed credits since ``first_date`` that have the amount of a recall, and precede it."""
+        where = f"WHERE {_ENTRIES} AND amount_minor = $6 AND is_credit AND is_reversed AND NOT is_reversal"
+        values = recall.bank, first_date, "", recall.booking_date, "~", recall.amount_minor
+        return await self._select(BANK_TRANSFER, where, *values)
+
+    # -- the registry as of a chain entry ---------------------------------------
+
+    async def find_closing_entry(self, window: int) -> int:
+        """Return the number of the chain entry that closed a settlement window."""
+        [(entry,)] = await self._query("SELECT min(entry) FROM settlement_window WHERE number = $1", window)
+        return int(entry)
+
+    async def find_iban_change(self, iban: str) -> RegistryChange | None:
+        """Return the first change of the registry that gave a bank this IBAN."""
+        select = "SELECT record FROM registry_change WHERE has_banks AND record LIKE $1 ORDER BY entry LIMIT 1"
+        rows = await self._query(select, f'%"iban":"{iban}"%')
+        return json.decode(rows[0][0], type=RegistryChange) if rows else None
+
+    async def read_merchants(self, entry: int, after: str, limit: int) -> list[User]:
+        """Return the records, as of a chain entry, of the next ``limit`` users who had ever been merchants."""
+        select = """
+        SELECT name, entry, record FROM user_record WHERE (name, entry) IN (
+            SELECT name, (SELECT max(entry) FROM user_record WHERE name = merchant.name AND entry <= $1) FROM (
+                SELECT DISTINCT name FROM user_record WHERE record LIKE '%"merchant":{%' AND name > $2
+                AND entry + 0 <= $1 ORDER BY name LIMIT $3
+            ) AS merchant
+        ) ORDER BY name
+        """
+        return [UserRow(*row).user for row in await self._query(select, entry, after, limit)]
+
+    async def read_cashier_changes(self, entry: int) -> list[tuple[int, str, bool]]:
+        """Return the history of every user who had been a cashier by a chain entry, oldest first.
+
+        Each of their records yields the sequence number that it follows, the name, and whether it is a cashier's.
+        """
+        select = """
+        SELECT (SELECT last_sequence FROM chain_entry WHERE number = entry), name, entry, record FROM user_record
+        WHERE entry + 0 <= $1 AND name IN (
+            SELECT name FROM user_record WHERE record LIKE '%"merchant":{%' AND record LIKE '%"is_cashier":true%'
+        ) ORDER BY entry + 0
+        """
+        users = [(sequence, UserRow(*row).user) for sequence, *row in await self._query(select, entry)]
+        return [
+            (sequence, user.name, bool(user.merchant and user.merchant.is_cashier)) for sequence, user in users
+        ]
+
+    async def read_unopened(self, bank: str, after: str, limit: int) -> tuple[list[str], str]:
+        """Return the users whose accounts at ``bank`` exist without a committed OPEN, among the next ``limit``.
+
+        Also return the last name that was examined, or an empty string at the end.
+        """
+        select = f"""
+        SELECT "user", NOT is_pending AND NOT EXISTS (
+            SELECT 1 FROM decision WHERE {IS_OPEN} AND payee = "user" AND payee_bank || '' = $1 AND outcome <> 3
+        ) FROM user_account WHERE "user" > $2 AND bank = $1 ORDER BY "user" LIMIT $3
+        """  # noqa: S608
+        rows = await self._query(select, bank, after, limit)
+        return [user for user, is_unopened in rows if is_unopened], rows[-1][0] if len(rows) == limit else ""
+
+
+def _join_sums(rows: Iterable[Row]) -> list[tuple[int, int]]:
+    return [(key, int(billions) * BILLION + int(rest)) for key, billions, rest in rows]
+
+
+def _numbers(numbers: Iterable[int]) -> str:
+    return _strings(f"{number:d}" for number in numbers)
+
+
+def _strings(strings: Iterable[str]) -> str:
+    return json.encode(list(strings)).decode()
+
+
+def _funding_values(scope: FundingScope) -> tuple[Any, ...]:
+    return scope.bank, scope.after, scope.until, scope.start_us, _strings(scope.cashiers), _numbers(scope.credited)
+
+
+def _entry_values(scope: EntryScope, first: Position, before: Position) -> tuple[Any, ...]:
+    dates = scope.first_date, scope.last_date
+    return scope.bank, *first, *before, scope.iban, *dates, scope.until, _strings(scope.credited_ids)

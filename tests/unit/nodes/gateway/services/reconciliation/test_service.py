@@ -1,0 +1,425 @@
+"""The reconciliation explains every cent, its items add up to its lines, and its warnings follow it."""
+
+import asyncio
+from datetime import UTC, date, datetime, timedelta
+from itertools import count
+from unittest.mock import Mock
+from uuid import uuid4
+
+import pytest
+from msgspec.structs import replace
+
+from interbank.v1 import reconciliation_pb2 as pb
+from nodes.common.clock import Clock, clock
+from nodes.common.tasks import cancel_all
+from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition
+from nodes.core.closed_loop.real_account import Correction, RealAccount
+from nodes.core.closed_loop.reconciliation import Line
+from nodes.core.models import BY_OPERATOR, THE_BANK, Consent, Kind, Transaction
+from nodes.core.users.registry import Bank
+from nodes.gateway.batch import close_window, store_window
+from nodes.gateway.services.bulk_funding.attempts import Series
+from nodes.gateway.services.reconciliation.monitor import BooksMonitor
+from nodes.gateway.services.reconciliation.service import ReconciliationService
+from nodes.storage import database_at
+from nodes.storage.books import BooksReader
+from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.gateway_tables import save_bank_transfers
+from nodes.storage.registry_change import store_registry_change
+from nodes.storage.registry_tables import RegistryWrites
+from tests.support.gateway.bank_statements import IBAN
+from tests.support.gateway.calling import refusal
+from tests.support.gateway.funding import start_with_banks
+from tests.support.timing import until
+
+OTHER_IBAN = "DE02120300000000202051"
+FIRST_DAY = datetime.now(UTC).date() + timedelta(days=2)
+"""The day of the first statement. `Office` begins on the day before it."""
+ON_BOTH_DATABASES = pytest.mark.parametrize(
+    "store", ["sqlite", pytest.param("postgres", marks=[pytest.mark.slow, pytest.mark.ci])], indirect=True
+)
+
+
+def day(number):
+    return (FIRST_DAY + timedelta(days=number)).isoformat()
+
+
+class Office:
+    """HDFC, at which alice and bob begin with 1,000 each, and which has the stall cafe and the cashier desk."""
+
+    def __init__(self, gateway, banks):
+        self.gateway, self.engine, self.banks = gateway, gateway.engine, banks
+        self.service = ReconciliationService(self.engine, "INR")
+        self.monitor = BooksMonitor(self.engine, gateway.registry, log := Mock())
+        log.warning.side_effect = AssertionError
+        self.today, self._ids = -1, count(1)
+
+    def now_us(self):
+        return (FIRST_DAY + timedelta(days=self.today) - date(1970, 1, 1)).days * 86_400_000_000 + next(self._ids)
+
+    async def commit(self, changes):
+        await self.engine.query(lambda state: state.store.commit(changes))
+
+    async def set_iban(self, iban):
+        async def change(state):
+            settings = await state.store.registry.newest_banks()
+            banks = Bank("HDFC", iban=iban), Bank("ICICI")
+            await store_registry_change(
+                state.store, state.chain, replace(settings, banks=banks, at_us=self.now_us())
+            )
+            await self.gateway.registry.load(state.store.registry)
+
+        await self.engine.query(change)
+
+    async def submit(self, payer, payee, amount_minor, kind, *, payment_id=b"", payee_bank="HDFC", **fields):
+        terms = payer, "HDFC", payee, payee_bank, amount_minor, "INR", fields.pop("memo", ""), kind
+        if kind is not Kind.PAYMENT:
+            fields = {"other_initiator": BY_OPERATOR, "actor": "dave"} | fields
+        transaction = Transaction(payment_id or uuid4().bytes, *terms, **fields)
+        decision = (await self.engine.pay(transaction, Consent("", b"", clock.now_us()))).decision
+        assert decision.is_committed, decision.reason
+        return decision.sequence
+
+    async def add(self, name, initial_minor=0, **fields):
+        await self.gateway.add(name, accounts=[{"bank": "HDFC"}], **fields)
+        await self.submit(THE_BANK, name, initial_minor, Kind.OPEN)
+
+    async def deposit(self, user, amount_minor, **fields):
+        return await self.submit(THE_BANK, user, amount_minor, Kind.DEPOSIT, **fields)
+
+    async def withdraw(self, user, amount_minor, **fields):
+        await self.submit(user, THE_BANK, amount_minor, Kind.WITHDRAWAL, **fields)
+
+    async def pay(self, payer, payee, amount_minor, **fields):
+        await self.submit(payer, payee, amount_minor, Kind.PAYMENT, **fields)
+
+    async def start_account(self, opening_minor, iban=IBAN, first=0, **fields):
+        self.account = RealAccount(iban, "HDFC", day(first), opening_minor, day(first), opening_minor, **fields)
+        await self.commit(save_bank_transfers([], [self.account]))
+
+    async def book(self, amount_minor, on=None, **fields):
+        """Record an entry as an import does, and return its record."""
+        booking_date = day(self.today if on is None else on)
+        terms = self.account.iban, "HDFC", booking_date, abs(amount_minor), "INR", amount_minor > 0, False
+        entry = BankTransfer(
+            f"{next(self._ids):032}", *terms, "", "", "", is_counted=True, is_open=amount_minor > 0
+        )
+        balance_minor, through = self.account.balance_minor + amount_minor, self.account.imported_through
+        self.account = replace(
+            self.account, balance_minor=balance_minor, imported_through=max(through, booking_date)
+        )
+        await self.commit(save_bank_transfers([entry := replace(entry, **fields)], [self.account]))
+        return entry
+
+    async def credit(self, entry, user, *, is_interrupted=False):
+        sequence = await self.deposit(user, entry.amount_minor, payment_id=Series.of_row_id(entry.row_id).first_id)
+        if not is_interrupted:
+            await self.commit(save_bank_transfers([replace(entry.close(), credited_sequence=sequence)]))
+
+    async def dismiss(self, amount_minor, disposition):
+        await self.book(amount_minor, is_open=False, is_dismissed=True, disposition=disposition)
+
+    async def close(self):
+        return await self.engine.query(lambda state: close_window(state, "dave", clock.now_us()))
+
+    async def get(self, window=0, bank="HDFC"):
+        return await self.service.GetReconciliation(pb.GetReconciliationRequest(bank=bank, window=window), None)
+
+    async def items(self, line, window=0, bank="HDFC", between_pages=None, page_token=""):
+        request, items = pb.ListReconciliationItemsRequest(bank=bank, window=window, line=line), []
+        request.page_token = page_token
+        while True:
+            page = await self.service.ListReconciliationItems(request, None)
+            items, request.page_token = [*items, *page.items], page.next_page_token
+            if not page.next_page_token:
+                return items
+            if between_pages:
+                await between_pages()
+
+    async def lines(self, window=0, bank="HDFC"):
+        """Return the lines that are not zero, after checking the two ways to the surplus, and the items."""
+        found = await self.get(window, bank)
+        assert found.held_minor - found.owed_minor == found.surplus_minor == found.explained_minor
+        for line in found.lines:
+            items = await self.items(line.code, window, bank)
+            assert sum(item.amount_minor for item in items) == line.amount_minor, Line(line.code)
+            assert (dates := [item.date for item in items]) == sorted(dates, reverse=True)
+        return {Line(line.code).name: line.amount_minor for line in found.lines if line.amount_minor}
+
+    async def warnings(self):
+        assert await self.monitor.check()
+        return [f"{warning.code} {warning.subject}" for warning in self.monitor.warnings()]
+
+
+@pytest.fixture
+async def store(request, open_store):
+    if getattr(request, "param", "") != "postgres":
+        yield await open_store()
+        return
+    async with await database_at(request.getfixturevalue("postgres").create_database()).open_gateway() as store:
+        yield store
+
+
+@pytest.fixture
+async def office(administered, tmp_path, monkeypatch):
+    """Use tiny steps and pages, so that every list crosses their ends."""
+    monkeypatch.setattr("nodes.storage.books.STEP_ROWS", 3)
+    monkeypatch.setattr("nodes.storage.turnover.BUFFERED_MAX", 7)
+    monkeypatch.setattr("nodes.gateway.services.reconciliation.items.PAGE_ITEMS", 2)
+    monkeypatch.setattr("nodes.gateway.services.reconciliation.books._STEP_MERCHANTS", 1)
+    monkeypatch.setattr("nodes.gateway.services.reconciliation.books._STEP_ACCOUNTS", 1)
+    monkeypatch.setattr("nodes.gateway.services.settlement.accounts._STEP_USERS", 1)
+    office = Office(administered, await start_with_banks(administered, tmp_path))
+    monkeypatch.setattr(Clock, "now_us", lambda _: office.now_us())
+    opened = [(user, bank) for user in ("alice", "bob") for bank in office.banks]
+    await office.commit(GatewayChanges(registry=RegistryWrites(opened=opened)))
+    await office.set_iban(IBAN)
+    await office.add("cafe", merchant={"name": "Café"})
+    await office.add("desk", merchant={"name": "Desk", "is_cashier": True})
+    await office.deposit("desk", 500)
+    office.today = 0
+    return office
+
+
+async def play_month(office):
+    await office.start_account(2500)
+    for amount_minor in range(1, 8):
+        await office.credit(await office.book(amount_minor), "alice")
+    await office.pay("desk", "bob", 120)
+    await office.pay("bob", "cafe", 90)
+    office.today = 1
+    await office.deposit("desk", 100, memo="hand-in")
+    await office.deposit("bob", 777, memo="a gift", actor="thief")
+    await office.dismiss(60, Disposition.CASH_PAID_IN)
+    await office.dismiss(11, Disposition.OWN_MONEY)
+    await office.credit(await office.book(40, is_reversed=True, bank_reference="R1"), "bob")
+    office.today = 2
+    await office.book(-40, is_reversal=True, is_reversed=True, bank_reference="R1")
+    await office.book(-3, text="fee")
+    await office.deposit("alice", 9, is_cash=True)
+    await office.withdraw("alice", 4, is_cash=True)
+    await office.withdraw("cafe", 50)
+    await office.pay("alice", "bob", 15, payee_bank="ICICI")
+    corrections = [
+        Correction(name, IBAN, day(2), amount_minor, "a gap", "olga", is_filled=is_filled)
+        for name, amount_minor, is_filled in (("open", 13, False), ("filled", 99, True))
+    ]
+    await office.commit(save_bank_transfers([], [], corrections))
+    return await office.book(25)
+
+
+MONTH = {
+    "MEMBERS": 2865,
+    "STALLS": 40,
+    "WAITING_CREDITS": 25,
+    "REAL_ACCOUNT": 2634,
+    "CASH_IN_DRAWERS": 20,
+    "CASH_IN_OFFICE": 45,
+    "STARTING_SURPLUS": 500,
+    "OTHER_CREDITS": 11,
+    "OTHER_DEBITS": -43,
+    "CORRECTIONS": 13,
+    "OTHER_DEPOSITS": -777,
+    "OTHER_WITHDRAWALS": 50,
+    "OTHER_BANKS": 15,
+}
+
+
+@ON_BOTH_DATABASES
+async def test_a_month_is_explained_to_the_cent_and_never_changes_after_its_close(office):
+    waiting = await play_month(office)
+    assert await office.lines() == MONTH
+    await office.close()
+    await office.credit(waiting, "bob", is_interrupted=True)
+    for _ in range(4):
+        await office.pay("desk", "cafe", 1)
+    office.today = 3
+    await office.gateway.change("cafe", remove_merchant=True)
+    await office.gateway.change("desk", merchant={"name": "Desk"})
+    await office.deposit("desk", 8)
+    await office.credit(await office.book(6), "bob")
+    assert await office.lines(1) == MONTH
+    now = await office.lines()
+    assert (now["OTHER_DEPOSITS"], now["STALLS"], now.get("WAITING_CREDITS")) == (-785, 484, None)
+
+
+@ON_BOTH_DATABASES
+async def test_the_items_name_the_fee_the_recall_the_correction_the_forgery_and_the_hand_in(office):
+    await play_month(office)
+    fee, recall = await office.items(Line.OTHER_DEBITS)
+    assert (fee.kind, fee.note, fee.date) == (pb.RECONCILIATION_ITEM_KIND_DEBIT, "fee", day(2))
+    assert (recall.kind, recall.account) == (pb.RECONCILIATION_ITEM_KIND_RECALL, "bob@HDFC")
+    [correction], [forged] = await office.items(Line.CORRECTIONS), await office.items(Line.OTHER_DEPOSITS)
+    assert (correction.note, correction.actor) == ("a gap", "olga")
+    assert (forged.account, forged.note, forged.actor) == ("bob@HDFC", "a gift", "thief")
+    cash = await office.items(Line.CASH_IN_OFFICE)
+    hand_ins = [
+        (it.date, it.amount_minor, it.name) for it in cash if it.kind == pb.RECONCILIATION_ITEM_KIND_HAND_IN
+    ]
+    assert hand_ins == [(day(1), 100, "Desk"), (day(-1), 500, "Desk")]
+
+
+async def test_a_credit_is_in_the_month_of_its_booking_and_its_deposit_in_that_of_the_ledger(office):
+    await office.start_account(2000, earlier_cash_minor=30)
+    await office.credit(await office.book(20, on=1), "alice")
+    await office.credit(await office.book(5, on=-1, is_counted=False), "alice")
+    await office.credit(await office.book(3, is_counted=False), "alice")
+    await office.close()
+    before = {"MEMBERS": 2028, "CASH_IN_OFFICE": -30, "STARTING_SURPLUS": -35}
+    assert await office.lines(1) == before | {"REAL_ACCOUNT": 2000, "CREDITED_WITHOUT_ENTRY": -23}
+    assert await office.lines() == before | {"REAL_ACCOUNT": 2020, "CREDITED_WITHOUT_ENTRY": -3}
+
+
+async def test_an_initial_balance_is_cash_for_a_cashier_and_another_deposit_after_the_start(office):
+    await office.start_account(2000)
+    await office.add("desk2", 300, merchant={"name": "Desk 2", "is_cashier": True})
+    await office.add("carol", 7)
+    assert await office.lines() == {"MEMBERS": 2007, "REAL_ACCOUNT": 2000, "OTHER_DEPOSITS": -7}
+
+
+async def test_the_two_ways_disagree_if_a_deposit_differs_from_its_entry(office):
+    await office.start_account(9000)
+    entry = await office.book(20)
+    await office.credit(replace(entry, amount_minor=21), "alice", is_interrupted=True)
+    found = await office.get()
+    assert (found.explained_minor - found.surplus_minor, await office.warnings()) == (1, ["shortfall HDFC"])
+
+
+async def test_the_figures_are_of_one_moment_while_payments_deposits_and_imports_continue(office, monkeypatch):
+    await play_month(office)
+    entries = [await office.book(10) for _ in range(6)]
+    await office.credit(entries[0], "alice", is_interrupted=True)
+    read, expected, steps = office.engine.read, (await office.get()).surplus_minor, count()
+
+    async def interleave(function):
+        if (step := next(steps)) < 60:
+            await office.pay("desk", "cafe", 1)
+            await office.deposit("desk", 1)
+            if step % 8 == 0 and entries[1:]:
+                await office.credit(entries.pop(), "bob")
+        if len(summed) == 1:  # The credit is in the step that has been read, and the debit in a later one.
+            office.today = 3
+            await office.dismiss(5, Disposition.OWN_MONEY)
+            await office.book(-5, on=0)
+        return await read(function)
+
+    async def sum_entries(reader, *arguments):
+        summed.append(arguments)
+        return await original(reader, *arguments)
+
+    summed, original = [], BooksReader.sum_entries
+    monkeypatch.setattr(office.engine, "read", interleave)
+    monkeypatch.setattr(BooksReader, "sum_entries", sum_entries)
+    found = await office.get()
+    assert found.imported_through == day(3)
+    assert found.surplus_minor == found.explained_minor == expected
+
+
+async def test_all_pages_of_a_list_describe_the_moment_of_the_first(office):
+    await office.add("carol", 7)
+    items = await office.items(Line.MEMBERS, between_pages=lambda: office.pay("alice", "carol", 1))
+    assert [item.amount_minor for item in items] == [1000, 1000, 7]
+    assert await refusal(office.items(Line.MEMBERS, page_token="WzFd")) == "INVALID_ARGUMENT page_token"
+
+
+async def test_before_its_first_statement_a_bank_accounts_for_the_cash_alone(office):
+    await office.pay("desk", "bob", 120)
+    await office.deposit("bob", 5)
+    await office.close()
+    cash = {"MEMBERS": 2125, "CASH_IN_DRAWERS": 120, "STARTING_SURPLUS": -2000, "OTHER_DEPOSITS": -5}
+    assert (await office.lines(), await office.warnings()) == (cash, [])
+    await office.start_account(70, first=1)
+    assert (await office.lines(1), (await office.get(1)).first_date) == (cash, "")
+
+
+async def test_a_new_iban_starts_a_new_account_and_earlier_months_keep_the_old_one(office):
+    await play_month(office)
+    await office.close()
+    office.today = 4
+    await office.set_iban(OTHER_IBAN)
+    assert ((await office.get()).first_date, await office.warnings()) == ("", [])
+    await office.start_account(2634, OTHER_IBAN, first=4)
+    kept = {line.name: MONTH[line.name] for line in Line if line <= Line.CASH_IN_OFFICE}
+    assert (await office.lines()).items() > kept.items()
+    assert (await office.lines(1), (await office.get(1)).iban) == (MONTH, IBAN)
+
+
+async def test_each_bank_has_its_own_reconciliation_even_if_another_is_down(office, monkeypatch):
+    await play_month(office)
+    assert await office.lines(bank="ICICI") == {"MEMBERS": 2015, "STARTING_SURPLUS": -2000, "OTHER_BANKS": -15}
+    office.engine.bank_disconnected("ICICI")
+    monkeypatch.setattr("nodes.gateway.banks.snapshots._RETRY_FOR_S", 3600)
+    assert await office.lines() == MONTH
+    monkeypatch.setattr("nodes.gateway.banks.snapshots._RETRY_FOR_S", 0)
+    assert await refusal(office.get(bank="ICICI")) == "UNAVAILABLE"
+
+
+async def test_what_cannot_be_reconciled_is_refused(office):
+    window = await office.close()
+    await office.engine.query(
+        lambda state: store_window(state, replace(window, is_recovered=True), clock.now_us())
+    )
+    office.banks["ICICI"].has_own_ledger = True
+    asked = (0, ""), (0, "SBI"), (3, "HDFC"), (2, "HDFC"), (1, "HDFC"), (0, "ICICI")
+    assert [await refusal(office.get(*arguments)) for arguments in asked] == [
+        "INVALID_ARGUMENT bank",
+        *["NOT_FOUND"] * 2,
+        *["FAILED_PRECONDITION"] * 3,
+    ]
+
+
+# -- warnings ---------------------------------------------------------------------------
+
+
+async def test_ordinary_use_causes_no_warning_at_any_moment(office):
+    await office.start_account(2000)
+    entry = await office.book(30, on=2)
+    for step in (
+        lambda: office.credit(entry, "alice", is_interrupted=True),
+        lambda: office.pay("desk", "bob", 120),
+        lambda: office.deposit("desk", 120),
+        lambda: office.dismiss(120, Disposition.CASH_PAID_IN),
+        lambda: office.pay("bob", "cafe", 90),
+        lambda: office.withdraw("cafe", 90),
+        lambda: office.book(-90),
+    ):
+        await step()
+        assert await office.warnings() == []
+    assert (await office.get()).surplus_minor == 0
+
+
+async def test_a_shortfall_is_noticed_in_the_background_and_names_no_amount(office, monkeypatch):
+    monkeypatch.setattr("nodes.gateway.services.reconciliation.monitor._POLL_S", 0.01)
+    monkeypatch.setattr("nodes.gateway.services.reconciliation.monitor._REST_FACTOR", 0)
+    await office.start_account(2000)
+    running = asyncio.create_task(office.monitor.run())
+    await office.deposit("bob", 1)
+    await until(office.monitor.warnings)
+    assert not any(map(str.isdigit, office.monitor.warnings()[0].text))
+    await office.dismiss(1, Disposition.OWN_MONEY)
+    office.monitor.note_change()
+    await until(lambda: not office.monitor.warnings())
+    await cancel_all(running)
+
+
+async def test_a_shortfall_outlasts_an_outage_of_its_bank_but_not_its_iban(office):
+    await office.start_account(0)
+    assert await office.warnings() == ["shortfall HDFC"]
+    office.engine.bank_disconnected("HDFC")
+    assert await office.warnings() == ["shortfall HDFC"]
+    await office.set_iban("")
+    office.today = 30
+    assert await office.warnings() == []
+
+
+async def test_a_week_without_a_statement_causes_a_warning_only_with_a_trusted_clock(office, monkeypatch):
+    async def warnings_on(today):
+        office.today = today
+        return await office.warnings()
+
+    overdue = ["bank_statement_overdue HDFC"]
+    assert [await warnings_on(6), await warnings_on(7)] == [[], overdue]
+    await office.start_account(2000, first=3)
+    assert [await warnings_on(10), await warnings_on(11), await warnings_on(10)] == [[], overdue, []]
+    monkeypatch.setattr(Clock, "is_trusted", False)
+    assert await warnings_on(11) == []
