@@ -31,6 +31,7 @@ from interbank.v1 import (
     payment_pb2_grpc,
     proposal_pb2,
     proposal_pb2_grpc,
+    reconciliation_pb2_grpc,
     settlement_pb2_grpc,
     webhook_pb2_grpc,
 )
@@ -104,6 +105,7 @@ class Stubs:
         self.activation = activation_pb2_grpc.ActivationServiceStub(channel)
         self.passkeys = passkey_pb2_grpc.PasskeyServiceStub(channel)
         self.settlement = settlement_pb2_grpc.SettlementServiceStub(channel)
+        self.reconciliation = reconciliation_pb2_grpc.ReconciliationServiceStub(channel)
         self.proposals = proposal_pb2_grpc.ProposalServiceStub(channel)
         self.files = file_pb2_grpc.FileServiceStub(channel)
         self.webhooks = webhook_pb2_grpc.WebhookServiceStub(channel)

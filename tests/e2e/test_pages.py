@@ -236,6 +236,7 @@ ACCESS = {
     "GET (/payments/{name}(/live)?|/account/payments/{transaction_id}/actions)": CUSTOMER | STAFF,
     "GET /account(|/live|/statement|/mandates.*|/requests)": CUSTOMER | AUDITOR,
     "(GET|POST) /account/.*|GET /send": CUSTOMER,
+    "GET /reconciliation(/.*)?": STAFF,
     "GET /(overview|payments|accounts|drawers|users|settlement|in-doubt|proposals|audit-log|top-ups)(/.*)?": STAFF,
     "(GET|POST) /(chaos|reversals|accounts|drawers|users|settlement|in-doubt|proposals|top-ups)(/.*)?": OPERATOR,
 }
@@ -2439,6 +2440,42 @@ def test_a_window_is_closed_once_and_is_reported_as_settled_only_if_no_debt_rema
     assert without_debts.texts("main .badge") == ["closed"]
     assert not without_debts.select(".badge.amber, [hx-post$=settle]")
     assert not dave.get("/settlement").select(".badge.amber")
+
+
+def test_the_reconciliation_says_if_its_two_ways_disagree_and_offers_the_other_banks_if_one_is_down(
+    cluster, visit
+):
+    eve, method = visit("eve"), "reconciliation.GetReconciliation"
+    page = eve.get("/reconciliation", bank="ICICI")
+    assert (bool(page.select("#agreement")), page.select("#disagreement, #real_account, .red")) == (True, [])
+    with cluster.gateway.intercepting(method, edit=lambda figures: setattr(figures, "explained_minor", 1)):
+        page = eve.get("/reconciliation")
+    assert (bool(page.select("#disagreement")), page.select("#agreement")) == (True, [])
+    with cluster.gateway.intercepting(method, error=NotStarted("HDFC is unavailable")):
+        page = eve.get("/reconciliation")
+    assert (page.status, page.texts("[name=bank] option")) == (503, ["HDFC", "ICICI"])
+    for path, query in (
+        ("", {"bank": HOSTILE}),
+        ("", {"window": 99}),
+        ("/x", {}),
+        ("/members", {"after": HOSTILE}),
+    ):
+        assert eve.get(f"/reconciliation{path}", HTML, **query).status in (400, 404, 422)
+
+
+def test_a_line_of_the_reconciliation_lists_its_items_page_by_page(cluster, visit):
+    def lengthen(listed):
+        for _ in range(30):
+            listed.items.add(kind="RECONCILIATION_ITEM_KIND_DEBIT", name=HOSTILE, note=HOSTILE, actor=HOSTILE)
+        listed.next_page_token = "a&b"
+
+    first = visit("eve").get("/reconciliation", bank="ICICI")
+    assert "alice@ICICI" in [
+        row["account"] for row in read_csv(first.follow("#members a").follow("[href*=export]"))
+    ]
+    with cluster.gateway.intercepting("reconciliation.ListReconciliationItems", edit=lengthen) as requests:
+        first.follow("#members a").follow("[rel=next]")
+    assert (requests[-1].bank, requests[-1].line, requests[-1].page_token) == ("ICICI", requests[0].line, "a&b")
 
 
 def test_an_auditors_spreadsheets_agree_with_the_banks_and_suit_her_browser(cluster, visit):

@@ -40,6 +40,8 @@ PAGES = (
     "/payments/{}",
     "/proposals",
     "/proposals/{}",
+    "/reconciliation",
+    "/reconciliation/{}",
     "/reversals/{}",
     "/security",
     "/send",

@@ -12,7 +12,16 @@ from nodes.web.options import ConsoleOptions
 from nodes.web.staff.cluster import chaos, in_doubt, overview
 from nodes.web.staff.demo_load import DemoLoad
 from nodes.web.staff.members import user_tasks, users
-from nodes.web.staff.money import accounts, drawers, payments, payouts, reversals, settlement, top_ups
+from nodes.web.staff.money import (
+    accounts,
+    drawers,
+    payments,
+    payouts,
+    reconciliation,
+    reversals,
+    settlement,
+    top_ups,
+)
 from nodes.web.staff.monitor import Monitor
 from nodes.web.staff.oversight import audit_log, proposals
 from nodes.web.staff.state import StaffConsole
@@ -31,6 +40,7 @@ _STAFF_SCREENS = Screens(
             user_tasks,
             settlement,
             payouts,
+            reconciliation,
             payments,
             reversals,
             in_doubt,

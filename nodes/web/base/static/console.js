@@ -1,4 +1,4 @@
-// Keeps the page current or warns that it is not, removes old messages, and copies text. htmx does the rest.
+// Keeps the page current or warns that it is not, removes old messages, copies text, and prints. htmx does the rest.
 const RETRY_MS = 2000;
 const texts = document.body.dataset; // from page_parts.html.j2
 const banner = document.getElementById("connection");
@@ -55,6 +55,7 @@ new MutationObserver(() => {
   if (toast.firstChild) toastTimer = setTimeout(() => toast.replaceChildren(), 8000);
 }).observe(toast, { childList: true });
 
+document.getElementById("print")?.addEventListener("click", () => print());
 document.addEventListener("click", async ({ target }) => {
   if (!target.matches("[data-copy]")) return;
   const text = target.previousElementSibling;

@@ -1,1 +1,1 @@
-"""The treasurer's screens: `accounts`, `payments`, `reversals`, `top_ups`, `settlement` and `payouts`."""
+"""The treasurer's screens: accounts, payments, reversals, top-ups, settlement, payouts and the reconciliation."""
