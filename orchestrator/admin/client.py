@@ -30,6 +30,8 @@ from interbank.v1 import (
     funding_pb2_grpc,
     operator_pb2,
     operator_pb2_grpc,
+    reconciliation_pb2,
+    reconciliation_pb2_grpc,
     settlement_pb2,
     settlement_pb2_grpc,
 )
@@ -71,6 +73,7 @@ class AdminClient(Connection):
         self._api_keys = api_key_pb2_grpc.ApiKeyAdminServiceStub(self._channel)
         self._audit = audit_pb2_grpc.AuditServiceStub(self._channel)
         self._settlement = settlement_pb2_grpc.SettlementServiceStub(self._channel)
+        self._reconciliation = reconciliation_pb2_grpc.ReconciliationServiceStub(self._channel)
         self._operator = operator_pb2_grpc.OperatorServiceStub(self._channel)
         self._bank = bank_pb2_grpc.BankServiceStub(self._channel)
 
@@ -280,6 +283,25 @@ class AdminClient(Connection):
         request = settlement_pb2.ListWindowAccountsRequest(number=number)
         while True:
             page = self._call(lambda: self._settlement.ListWindowAccounts, request, timeout=STATEMENT_TIMEOUT_S)
+            yield page
+            if not page.next_page_token:
+                return
+            request.page_token = page.next_page_token
+
+    def get_reconciliation(self, bank: str, window: int = 0) -> reconciliation_pb2.GetReconciliationResponse:
+        """Return what a bank owes and holds at the close of a settlement window, or now if ``window`` is 0."""
+        request = reconciliation_pb2.GetReconciliationRequest(bank=bank, window=window)
+        return self._call(lambda: self._reconciliation.GetReconciliation, request, timeout=deadlines.slow_call_s)
+
+    def list_reconciliation_items(
+        self, bank: str, window: int, line: reconciliation_pb2.ReconciliationLine.ValueType
+    ) -> Iterator[reconciliation_pb2.ListReconciliationItemsResponse]:
+        """Yield the pages of the items of one line of `get_reconciliation`."""
+        request = reconciliation_pb2.ListReconciliationItemsRequest(bank=bank, window=window, line=line)
+        while True:
+            page = self._call(
+                lambda: self._reconciliation.ListReconciliationItems, request, timeout=deadlines.slow_call_s
+            )
             yield page
             if not page.next_page_token:
                 return

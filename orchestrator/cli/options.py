@@ -5,12 +5,13 @@ import os
 import pwd
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import click
 from click.core import ParameterSource
 
 from interbank.api_key_format import as_api_key
+from interbank.csv_writer import Dialect
 from interbank.names import (
     TRANSACTION_ID_RULE,
     fold_bank,
@@ -350,6 +351,14 @@ output_option = click.option(
     " `json` is for scripts.",
 )
 """The option ``-o table|wide|json``."""
+
+dialect_option = click.option(
+    "--dialect",
+    type=click.Choice(get_args(Dialect)),
+    default="standard",
+    show_default=True,
+    help="The format of the CSV file. `de` has semicolons and decimal commas, for a German spreadsheet program.",
+)
 
 
 def _parse_display_name(text: str) -> str:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 @click.command()
-@click.argument("bank", type=fold_bank, shell_complete=complete_node)
+@click.argument("bank", metavar="BANK", required=False, type=fold_bank, shell_complete=complete_node)
 @click.option(
     "--correct",
     is_flag=True,
@@ -34,14 +34,21 @@ if TYPE_CHECKING:
 @output_option
 @folder_option
 def reconcile(
-    *, bank: str, correct: bool, reason: str | None, actor: str, yes: bool, output: str, folder: ClusterFolder
+    *,
+    bank: str | None,
+    correct: bool,
+    reason: str | None,
+    actor: str,
+    yes: bool,
+    output: str,
+    folder: ClusterFolder,
 ) -> None:
     """Compare a bank's own ledger with the records of its node, account by account.
 
     BANK is the name of a bank that keeps its money in the institution's own ledger instead of the built-in ledger.
     For each account, the command compares the net effect of the transfers that the node has made in that ledger
     with the node's journal. Payments continue during the comparison. The institution's other business is not
-    compared.
+    compared. For the treasurer's reconciliation of the real bank account and the cash, run `cluster books`.
 
     After you recover the node's database, or the institution restores its ledger, the bank declines
     payments until you run this command with `--correct`, which changes the ledger to match the node's records.
@@ -64,6 +71,10 @@ def reconcile(
     from orchestrator.admin.money.audit import require_known_banks
     from orchestrator.config.cluster_yaml import load_config
 
+    if bank is None:
+        raise click.UsageError(
+            "name a BANK that keeps its own ledger, or run `cluster books` for the treasurer's reconciliation"
+        )
     if correct != bool(reason):
         raise click.UsageError("--correct and --reason must be used together")
     config = load_config(folder.config)

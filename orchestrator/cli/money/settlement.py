@@ -5,13 +5,13 @@ import sys
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, get_args
+from typing import TYPE_CHECKING
 
 import click
 
 from interbank.csv_writer import CsvWriter, Dialect
 from nodes.common.errors import CommandError
-from orchestrator.cli.options import Group, by_option, folder_option, output_option
+from orchestrator.cli.options import Group, by_option, dialect_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.errors import AUDIT_FAILED, INCOMPLETE
@@ -131,13 +131,7 @@ def show(*, number: int | None, output: str, folder: ClusterFolder) -> None:
 @settlement.command()
 @click.argument("number", metavar="WINDOW", type=_NUMBER)
 @click.argument("path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))
-@click.option(
-    "--dialect",
-    type=click.Choice(get_args(Dialect)),
-    default="standard",
-    show_default=True,
-    help="The format of the file. `de` has semicolons and decimal commas, for a German spreadsheet program.",
-)
+@dialect_option
 @output_option
 @folder_option
 def export(*, number: int, path: Path, dialect: Dialect, output: str, folder: ClusterFolder) -> None:

@@ -24,6 +24,7 @@ def folder(tmp_path):
     [
         "audit",
         "settlement",
+        "books",
         "account ls",
         "account freeze alice@HDFC --reason why",
         "indoubt ls",

@@ -1,0 +1,154 @@
+"""`cluster books`: print the reconciliation of a bank's real money, or the items of one of its lines."""
+
+import json
+import re
+import sys
+from collections.abc import Iterable, Sequence
+from datetime import tzinfo
+from itertools import chain
+from typing import TYPE_CHECKING
+from zoneinfo import ZoneInfo
+
+import click
+from click.shell_completion import CompletionItem
+
+from interbank.csv_writer import CsvWriter, Dialect, Row
+from interbank.names import fold_bank
+from nodes.common.errors import CommandError
+from orchestrator.cli.options import complete_node, dialect_option, folder_option
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.output.errors import AUDIT_FAILED
+
+if TYPE_CHECKING:
+    from interbank.v1.reconciliation_pb2 import ListReconciliationItemsResponse
+    from interbank.v1.settlement_pb2 import Window
+    from orchestrator.admin.client import AdminClient
+
+
+def _parse_period(text: str) -> str:
+    if not re.fullmatch(r"now|[1-9][0-9]{0,17}|[0-9]{4}-[0-9]{2}", text):
+        raise ValueError("write a month such as 2027-01, the number of a closed window, or `now`")
+    return text
+
+
+def _parse_line(name: str) -> str:
+    from nodes.presentation.reconciliation import LINES
+
+    if name not in LINES:
+        raise ValueError(f"choose one of {', '.join(LINES)}")
+    return name
+
+
+def _complete_line(_context: click.Context, _parameter: click.Parameter, incomplete: str) -> list[CompletionItem]:
+    from nodes.presentation.reconciliation import LINES
+
+    return [CompletionItem(name, help=line.label) for name, line in LINES.items() if name.startswith(incomplete)]
+
+
+@click.command()
+@click.argument("period", type=_parse_period, default="now")
+@click.option(
+    "--bank",
+    type=fold_bank,
+    metavar="NAME",
+    shell_complete=complete_node,
+    help="The bank whose reconciliation is printed. It is required if the cluster has several banks.",
+)
+@click.option(
+    "--line",
+    type=_parse_line,
+    metavar="NAME",
+    shell_complete=_complete_line,
+    help="List the items of this line, such as `other_deposits`. The reconciliation shows each line's name.",
+)
+@click.option(
+    "-o",
+    "--output",
+    type=click.Choice(["table", "wide", "json", "csv"]),
+    default="table",
+    show_default=True,
+    help="The output format. `table` is for people to read, `wide` adds explanations or IDs, `json` is for"
+    " scripts, and `csv` is for a spreadsheet program.",
+)
+@dialect_option
+@folder_option
+def books(
+    *, period: str, bank: str | None, line: str | None, output: str, dialect: Dialect, folder: ClusterFolder
+) -> None:
+    """Print the treasurer's reconciliation: what a bank owes, what it holds, and why the two differ.
+
+    The bank owes the balances of its members and stalls, and holds its real bank account and the cash. The console
+    shows the same figures under Reconciliation.
+
+    PERIOD is a closed month such as 2027-01, the number of a closed settlement window, or `now`, which is the
+    default. All figures are cumulative, from the cluster's start to the end of that period.
+
+    The exit code is 8 if the reasons do not add up to the surplus, and otherwise 0, even for a shortfall.
+
+    \b
+    Examples:
+      cluster books
+      cluster books 2027-01 -o csv > january.csv
+      cluster books --line other_deposits
+    """
+    from nodes.presentation import reconciliation as words
+    from orchestrator.admin.client import connect_gateway
+    from orchestrator.admin.money.books import describe_report
+    from orchestrator.config.cluster_yaml import load_config
+
+    config = load_config(folder.config)
+    if not bank and len(config.banks) > 1:
+        raise click.UsageError(f"choose a bank with --bank: {', '.join(config.banks)}")
+    zone, bank = ZoneInfo(config.time_zone), bank or next(iter(config.banks), "")
+    with connect_gateway(config) as gateway:
+        window = _find_window(gateway, period, zone)
+        number = window.number if window else 0
+        if line:
+            _print_items(gateway.list_reconciliation_items(bank, number, words.line_code(line)), output, dialect)
+            return
+        figures = gateway.get_reconciliation(bank, number)
+        report = words.Report(figures, words.name_period(window, zone, figures.last_date))
+        pages = gateway.list_reconciliation_items(bank, number, words.line_code("cash_in_drawers"))
+        drawers = [item for page in pages for item in page.items]
+    if output == "json":
+        click.echo(json.dumps(report.to_json() | {"drawers": [*map(words.item_to_json, drawers)]}))
+    elif output == "csv":
+        _print_csv(words.LINE_COLUMNS, report.to_rows(), dialect)
+    else:
+        click.echo("\n".join(describe_report(report, drawers, wide=output == "wide")))
+    if not report.agrees:
+        click.echo(f"error: {report.check}", err=True)
+        sys.exit(AUDIT_FAILED)
+
+
+def _find_window(gateway: "AdminClient", period: str, zone: tzinfo) -> "Window | None":
+    from nodes.presentation.reconciliation import month_of
+
+    if period == "now":
+        return None
+    if period.isdigit():
+        return gateway.get_window(int(period))
+    for window in gateway.list_windows():
+        if window.HasField("closed_at") and (month := month_of(window, zone)) and f"{month:%Y-%m}" == period:
+            return window
+    raise CommandError(f"no closed window covers the month {period}; pass a number from `cluster settlement ls`")
+
+
+def _print_items(pages: "Iterable[ListReconciliationItemsResponse]", output: str, dialect: Dialect) -> None:
+    from nodes.presentation import reconciliation as words
+    from orchestrator.admin.money.books import describe_items
+
+    if output == "json":
+        click.echo(json.dumps({"items": [words.item_to_json(item) for page in pages for item in page.items]}))
+    elif output == "csv":
+        _print_csv(words.ITEM_COLUMNS, chain.from_iterable(map(words.items_to_rows, pages)), dialect)
+    else:
+        for text in describe_items(pages, wide=output == "wide"):
+            click.echo(text)
+
+
+def _print_csv(columns: Sequence[str], rows: Iterable[Row], dialect: Dialect) -> None:
+    writer = CsvWriter(columns, dialect, with_bom=not sys.stdout.isatty())
+    for text in writer.encode(rows):
+        click.echo(text.encode(), nl=False)
+    click.echo(writer.finish().encode(), nl=False)
