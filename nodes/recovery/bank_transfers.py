@@ -6,7 +6,9 @@ other records are dropped, because a thief may have forged or dismissed them. Up
 the real transfers back, and credits none of them twice, because a transfer's ID is the key of its deposit.
 
 The accounts and their corrections are the backup's. A record that only its deposit has kept is not counted until
-an upload contains it again, so that upload continues the backup's balance.
+an upload contains it again, so that upload continues the backup's balance. An account that the backup
+lacks keeps only its start, and only if a deposit shows that it was started in time. Otherwise, uploading the newest
+statement first would start it afresh, and the earlier transfers would be ignored.
 """
 
 from collections import Counter
@@ -14,6 +16,7 @@ from collections import Counter
 from msgspec.structs import replace
 
 from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition, State, state_of
+from nodes.core.closed_loop.real_account import add_days
 from nodes.core.models import Decision
 from nodes.gateway.services.bulk_funding.attempts import load_outcomes
 from nodes.storage.gateway_tables import BANK_TRANSFER, save_bank_transfers
@@ -24,10 +27,10 @@ async def take_bank_transfers_back(store: GatewayStore, latest: GatewayStore) ->
     """Add the transfers of ``latest`` whose deposits were decided in ``store``, which has the backup's transfers.
 
     Without its record, a transfer that release 3.1 has credited would be credited again from another export.
-    Returns the transfers that are dismissed only in ``latest``, and the earliest booking date of a transfer that
-    is dropped, or "".
+    Returns the transfers that are dismissed only in ``latest``, and the earliest booking date of an entry that
+    is dropped or no longer counted, or "".
     """
-    undismissed, dropped_dates = [], set[str]()
+    undismissed, dropped_dates, started = [], set[str](), set[str]()
     async for change in latest.tables.snapshot([BANK_TRANSFER]):
         outcomes, kept = await load_outcomes(store, [transfer.row_id for transfer in change.rows]), []
         for now in change.rows:
@@ -36,10 +39,16 @@ async def take_bank_transfers_back(store: GatewayStore, latest: GatewayStore) ->
                 undismissed.append(now)
             if (outcome := outcomes.get(now.row_id)) and (row := _take_back(then, now, outcome)) != then:
                 kept.append(row)
-            elif not (outcome or then):
+            if not (outcome or then) or (now.is_counted and not (then and then.is_counted)):
                 dropped_dates.add(now.booking_date)
+            if outcome and now.is_counted and not now.text_digest:
+                started.add(now.iban)
         if kept:
             await store.commit(save_bank_transfers(kept))
+    for account in await latest.tables.real_accounts.read_rows():
+        if account.iban in started and not await store.tables.real_accounts.load(account.iban):
+            start = replace(account, imported_through=add_days(account.first_date, -1), earlier_cash_minor=0)
+            await store.commit(save_bank_transfers((), [start]))
     await reopen_bank_transfers(store)
     return undismissed, min(dropped_dates, default="")
 

@@ -212,7 +212,7 @@ async def _pair_reversals(
 
     if not any(it.is_reversal and not (it.is_credit or it.is_reversed) for it in transfers.values()):
         return {}
-    pairs, paired = await asyncio.get_running_loop().run_in_executor(_COMPARER, pair), {}
+    pairs, paired = await asyncio.get_running_loop().run_in_executor(_COMPARER, pair), dict[str, BankTransfer]()
     deposits = await read_outcomes(engine, [transfers[credit_id] for credit_id in pairs.values()])
     for reversal_id, credit_id in pairs.items():
         reversal, credit = (replace(transfers[key], is_reversed=True) for key in (reversal_id, credit_id))
@@ -419,7 +419,9 @@ async def check_resolution(engine: PaymentEngine, request: pb.ResolveTransferReq
     if item.state is State.DEBIT:
         raise FailedPrecondition("this entry is a debit, which needs no decision")
     if request.disposition:
-        is_valid = request.disposition in list(Disposition) and transfer.is_credit and not request.account
+        is_valid = (
+            request.disposition in pb.TransferDisposition.values() and transfer.is_credit and not request.account
+        )
         check_field("disposition", is_valid, "must be a known value, and set only to dismiss a credit")
     if request.account:
         user, bank = split_account(request.account) or ("", "")

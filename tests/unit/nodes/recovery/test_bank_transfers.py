@@ -195,7 +195,8 @@ def test_after_a_step_back_the_statements_continue_the_account_and_find_their_de
     go_back(site)
     with open_store(site.paths["gateway"]) as store:
         recorded = run_without_loop(load(store))
-        assert (recorded.account and recorded.account.balance_minor) == (1 if has_account else None)
+        assert recorded.account.balance_minor == (1 if has_account else 0)
+        assert plan(DAYS[3], recorded=recorded, opening_minor=6).refusal, "the earlier days would be lost"
         assert [row.amount_minor for row in recorded.transfers if row.is_counted] == [1] * has_account
         assert not recorded.corrections
         found = plan(*DAYS, recorded=recorded)
