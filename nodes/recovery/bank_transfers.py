@@ -7,8 +7,8 @@ the real transfers back, and credits none of them twice, because a transfer's ID
 
 The accounts and their corrections are the backup's. A record that only its deposit has kept is not counted until
 an upload contains it again, so that upload continues the backup's balance. An account that the backup
-lacks keeps only its start, and only if a deposit shows that it was started in time. Otherwise, uploading the newest
-statement first would start it afresh, and the earlier transfers would be ignored.
+lacks keeps only its start, and only if a deposit shows that it was started in time. Otherwise, uploading the
+newest statement first would start it afresh, and the earlier transfers would be ignored.
 """
 
 from collections import Counter

@@ -219,7 +219,8 @@ async def _pair_reversals(
         # Staff must see a reversal whose credit is in a wallet, or may be on its way there.
         state = state_of(transfers[credit_id], deposits.get(credit.row_id))
         is_harmless = state not in (State.CREDITED, State.MATCHED, State.DISMISSED)
-        is_harmless |= credit.disposition is Disposition.SENT_BACK
+        # Without a reference, only the amount says that a reversal is the money that staff sent back.
+        is_harmless |= credit.disposition is Disposition.SENT_BACK and bool(reversal.reference)
         credit = credit.close(deposits[credit.row_id]) if state is State.CREDITED else credit
         paired |= {credit_id: credit, reversal_id: reversal.close() if is_harmless else reversal}
     return paired

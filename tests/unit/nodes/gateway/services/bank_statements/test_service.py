@@ -342,7 +342,8 @@ async def test_money_that_staff_sent_back_does_not_hold_the_next_transfer(office
     request = await office.request_for(statement_of(sent_back, transfer(day=7), opening_minor=20))
     await office.call("ImportStatement", request)
     assert office.bank.gains() == [20, 0]
-    assert [found.id for found in await office.unmatched()] == [declined.id] * (not is_dismissed)
+    listed = [State.REVERSAL] * bool(fields) if is_dismissed else [State.REVERSED]
+    assert [found.state for found in await office.unmatched()] == listed
 
 
 async def test_a_reversal_holds_an_unmatched_credit_of_an_earlier_statement(office):
