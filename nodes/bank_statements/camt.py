@@ -7,7 +7,7 @@ therefore yield the same fields in every version of both formats, and in every l
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from datetime import date, timedelta
+from datetime import date
 from decimal import Decimal
 from typing import NamedTuple
 from xml.parsers import expat
@@ -181,7 +181,7 @@ def _read_balances(element: _Element) -> list[Balance]:
 def _choose_balances(
     balances: list[Balance], entries: list[BankStatementEntry]
 ) -> tuple[Balance | None, Balance | None]:
-    """Return the balances before and after the ``entries``. The former gets the first day that is covered."""
+    """Return the balances before and after the ``entries``."""
     days = [entry.booking_date for entry in entries if entry.is_booked]
     stated = [balance for code in ("OPBD", "PRCD") for balance in balances if balance.code == code]
     others = [balance for balance in balances if balance.code in ("ITBD", "CLBD")]
@@ -189,11 +189,6 @@ def _choose_balances(
     # A statement of past days may also tell today's balance, to which its entries do not lead.
     final = [balance for balance in others if balance.code == "CLBD" and balance.day >= max(days, default="")]
     closing = (final or others)[-1] if others else None
-    if opening:
-        day = date.fromisoformat(opening.day)
-        if opening.code in ("PRCD", "CLBD") and day < date.max:  # These close the day with which they are dated.
-            day += timedelta(1)
-        opening = opening._replace(day=min([day.isoformat(), *days, *([closing.day] if closing else [])]))
     return opening, closing
 
 
