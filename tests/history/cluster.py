@@ -16,6 +16,7 @@ from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.registry.customers import CustomerClient, load_bank_tls
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
+from tests.support import camt
 from orchestrator.pki.connector import create_test_certificates
 from tests.support.cluster_files import set_database
 from tests.support.http_api import Customer
@@ -111,6 +112,7 @@ def create_cluster(outside: Path) -> Iterator[HistoryCluster]:
             settings["liveness"] = {"hung_after": "120s"}  # Only the tests decide when a node is restarted.
             provider = {"issuer": "https://localhost:1", "client_id": "test", "client_secret_file": str(secret)}
             settings["banks"]["HDFC"]["oidc"] = provider
+            settings["banks"]["HDFC"] |= {"iban": camt.IBAN, "account_holder": "Student Union"}
             settings["banks"]["ICICI"]["net_debit_cap"] = "2,000.00"
         yield cluster
 

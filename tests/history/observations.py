@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 
 from interbank import ClientError, NewApiKey
 from interbank.names import payment_id_from_key
+from interbank.v1.bank_statement_pb2 import ListUnmatchedTransfersRequest
 from interbank.v1.operator_pb2 import PaymentTrace
 from nodes.core.models import Kind
 from tests.history.cluster import Clients
@@ -111,6 +112,12 @@ def statements(clients):
         for _, client in _customers(clients)
         for statement in client.statements()
     }
+
+
+@observation
+def real_account(clients):
+    stub = clients.operator._bank_statements
+    return clients.operator._call(lambda: stub.ListUnmatchedTransfers, ListUnmatchedTransfersRequest())
 
 
 @observation

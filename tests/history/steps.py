@@ -7,7 +7,7 @@ Amounts are in rupees, unless their name says otherwise.
 import json
 from collections.abc import Callable
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from interbank import ClientError, MandateTerms, NewApiKey
@@ -17,6 +17,7 @@ from nodes.core.models import Kind, Reason
 from nodes.security.passwords import hash_password
 from orchestrator.config.paths import ClusterFolder
 from tests.history.cluster import Clients
+from tests.support import camt
 from tests.support.http_api import await_payments
 from tests.support.timing import wait_until
 
@@ -207,6 +208,16 @@ def enrol(customer: str) -> Action:
     return lambda clients, _: list(clients.hdfc.enrol([fields], "a new customer"))
 
 
+def import_statement(clients: Clients, _: str) -> Any:
+    """Import an unmatched credit and a fee with a correction. The real account covers all balances."""
+    day = f"{datetime.now(UTC) - timedelta(1):%F}"
+    entries = camt.booking(day, "70", "lunch money"), camt.booking(day, "-5", "fee")
+    content = camt.file_of(*entries, opening="100000", closing="100060").replace(b'"EUR"', b'"INR"')
+    (path := clients.cluster.outside / "statement.xml").write_bytes(content)
+    options = "--correct=-5", "--earlier-cash=3", "--yes", *BY_EVE
+    return clients.cluster.run("account", "deposit-statement", str(path), *options, expect=3)
+
+
 def close_window(number: int) -> Action:
     return lambda clients, _: clients.operator.close_window(number, "eve")
 
@@ -275,6 +286,7 @@ HISTORY = [
     Step("reserved-in-own-ledger", authorize("alice@SBI", "9"), Kind.AUTHORIZATION),
     Step("deposit", change_account(Kind.DEPOSIT, "frank@HDFC", 10_000), Kind.DEPOSIT),
     Step("withdrawal", change_account(Kind.WITHDRAWAL, "frank@HDFC", 2500), Kind.WITHDRAWAL),
+    once("statement", import_statement),
     Step("freeze", change_account(Kind.FREEZE, "frank@HDFC"), Kind.FREEZE),
     Step("while-frozen", pay("alice@ICICI", "frank@HDFC", "1"), Reason.PAYEE_CANNOT_RECEIVE),
     Step("unfreeze", change_account(Kind.UNFREEZE, "frank@HDFC"), Kind.UNFREEZE),
