@@ -25,13 +25,15 @@ _STATES = {
     State.CREDITED: "Credited",
     State.UNMATCHED: "No member found",
     State.DECLINED: "Declined",
-    State.POSSIBLE_DUPLICATE: "Possible duplicate of a transfer on an earlier statement",
+    State.POSSIBLE_DUPLICATE: "Possible duplicate, for which the balances do not vouch",
     State.DISMISSED: "Dismissed",
     State.DEBIT: "Debit",
     State.REVERSAL: "Reversal",
     State.PENDING: "Not booked yet",
     State.FOREIGN_CURRENCY: "Foreign currency",
     State.REVERSED: "Taken back by a reversal",
+    State.REPEATED: "Also in an earlier file of this upload",
+    State.BEFORE_START: "Before the first imported statement",
 }
 DISPOSITIONS: dict[int, str] = {
     pb.TRANSFER_DISPOSITION_CASH_PAID_IN: "Cash that we paid in",
@@ -60,6 +62,12 @@ class Transfers(NamedTuple):
         """The amounts of the `due` transfers that the bank has declined earlier."""
         return [transfer.entry.amount_minor for transfer in self.due if transfer.is_retry]
 
+    @property
+    def early_minor(self) -> list[int]:
+        """The amounts of the `ignored` credits that precede the account's first imported statement."""
+        early = (transfer.entry for transfer in self.ignored if State(transfer.state) is State.BEFORE_START)
+        return [entry.amount_minor for entry in early if entry.is_credit]
+
 
 def group_transfers(transfers: Iterable[BankTransfer]) -> Transfers:
     """Group the transfers of a preview or of a finished import."""
@@ -68,6 +76,7 @@ def group_transfers(transfers: Iterable[BankTransfer]) -> Transfers:
         State.MATCHED: groups.due,
         State.CREDITED: groups.credited,
         State.DISMISSED: groups.ignored,
+        State.DEBIT: groups.ignored,
         State.REVERSAL: groups.to_dismiss,
         State.FOREIGN_CURRENCY: groups.to_dismiss,
     }
@@ -139,6 +148,14 @@ def describe_retries(amounts_minor: Iterable[int], currency: str) -> str:
     return (
         f"This import credits {count_and_total(amounts_minor, currency)} that the bank declined earlier."
         " If you have sent any of that money back, or deposited it by hand, dismiss that transfer first."
+    )
+
+
+def describe_early(amounts_minor: Iterable[int], currency: str) -> str:
+    """Return the notice about the credits that precede the account's first imported statement."""
+    return (
+        f"The import ignores {count_and_total(amounts_minor, currency)} from before the first imported statement."
+        " If a member has not received such a top-up, deposit it by hand."
     )
 
 

@@ -183,6 +183,11 @@ def test_overlapping_statements_credit_each_transfer_once_and_staff_assign_the_r
     olga.goto("/top-ups")
     expect(olga.locator("#unmatched").get_by_role("link")).to_have_count(0)
     campus.run("account", "deposit-statement", path, "--yes")
+    early = bank.top_up("m3", "3.00", 1)
+    older = camt.file_of(early, opening=bank.opening - 3)
+    form = preview(olga, path.read_bytes(), older, bank.file(*monday, *ignored))
+    expect(form.locator("#early")).to_contain_text("€3.00")
+    expect(form).to_contain_text("nothing new")
     assert gains(campus, before) == {"m1": 4000, "m2": 3000, "m4": 700}
 
 

@@ -149,12 +149,14 @@ def _refuse(refusal: "StatementRefusal", output: str, currency: str) -> NoReturn
 
 
 def _show_preview(preview: "PreviewStatementResponse", groups: "Transfers", currency: str) -> None:
-    from nodes.bank_statements.transfers import describe_retries
+    from nodes.bank_statements.transfers import describe_early, describe_retries
 
     if preview.starts_account:
         click.echo("this import starts the account, so earlier days cannot be imported afterwards", err=True)
     click.echo(f"credited earlier: {_total(groups.credited, currency)}", err=True)
     click.echo(f"to credit: {_total(groups.due, currency)}", err=True)
+    if groups.early_minor:
+        click.echo(describe_early(groups.early_minor, currency), err=True)
     if groups.retried_minor:
         click.echo(describe_retries(groups.retried_minor, currency), err=True)
 

@@ -35,6 +35,7 @@ from nodes.web.staff.people import load_owners
 _CANDIDATES_MAX = 20
 _WORDS = {
     "describe_state": bank_transfers.describe_state,
+    "describe_early": bank_transfers.describe_early,
     "describe_retries": bank_transfers.describe_retries,
     "count_and_total": bank_transfers.count_and_total,
     "dispositions": bank_transfers.DISPOSITIONS,

@@ -8,8 +8,10 @@ from itertools import permutations
 import pytest
 
 from nodes.bank_statements.camt import FILE_BYTES_MAX, PARTS_MAX
-from nodes.bank_statements.transfers import fingerprint, parse_difference
+from nodes.bank_statements.transfers import describe_state, fingerprint, parse_difference
 from nodes.bank_statements.upload import read_upload
+from nodes.core.closed_loop.bank_transfers import State
+from nodes.core.models import Reason
 from tests.support.camt import REPORT, balance, balanced, booking, document, file_of, statement, tag, zip_of
 
 MON, TUE, WED = "2026-03-02", "2026-03-03", "2026-03-04"
@@ -159,3 +161,7 @@ def test_damage_to_any_byte_of_a_zip_file_is_refused_or_harmless():
 @pytest.mark.parametrize(("text", "minor"), [("4.90", 490), (" -€1,200", -120_000), ("+0", 0)])
 def test_a_difference_may_have_a_sign(text, minor):
     assert parse_difference(text, "EUR") == minor
+
+
+def test_every_state_has_words_of_its_own():
+    assert len({describe_state(state, Reason.INSUFFICIENT_FUNDS) for state in State}) == len(State)

@@ -54,7 +54,7 @@ async def test_a_real_statement_is_read_exactly_and_imported_if_need_be_with_a_c
     request.actor = "dave"
     await service.ImportStatement(request, None)
     [account] = (await service.ListUnmatchedTransfers(pb.ListUnmatchedTransfersRequest(), None)).accounts
-    assert account.imported_through
     if closing := closing_part(statement):
+        assert account.imported_through == closing.closing_date
         assert account.balance_minor == closing.closing_balance_minor
     assert not (await preview(correction)).has_news
