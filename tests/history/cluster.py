@@ -16,8 +16,8 @@ from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.registry.customers import CustomerClient, load_bank_tls
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
-from tests.support import camt
 from orchestrator.pki.connector import create_test_certificates
+from tests.support import camt
 from tests.support.cluster_files import set_database
 from tests.support.http_api import Customer
 from tests.support.memory_ledger import MemoryLedger
