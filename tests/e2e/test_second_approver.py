@@ -174,6 +174,28 @@ def test_a_new_cashier_her_lost_phone_and_her_departure_take_one_proposal_each(c
     expect(dave.locator("#task li", has_text="₹50.00").locator(".badge")).to_have_text("done")
 
 
+def test_a_hand_in_is_proposed_and_accepted_on_phones(cluster, open_page):
+    phone = {"viewport": {"width": 390, "height": 844}}
+    users = json.loads((file := cluster.folder / "users.json").read_text())["users"]
+    carla = {"name": "carla", "role": "customer", "password_hash": hash_password("carla123")}
+    carla |= {"accounts": {"HDFC": 500}, "merchant": {"name": "Front Desk", "cashier": True}}
+    file.write_text(json.dumps({"users": [*users, carla]}))
+    cluster.run("apply")
+    wait_until(lambda: "carla@" in cluster.run("account", "ls", "--of", "carla").stdout, "the account")
+    cluster.shell("carla", "pay bob@HDFC 50 from HDFC")
+    carla, dave = open_page(cluster, "carla", "/account/desk", **phone), open_page(cluster, "dave", **phone)
+    for path in ("/drawers", "/drawers/carla@HDFC?resize=true", "/accounts/carla@HDFC", "/drawers/carla@HDFC"):
+        dave.goto(path)
+        assert_finished(dave)
+    dave.locator("[name=amount]").fill("48")
+    confirm(dave, "Monday")
+    olga = open_page(cluster, "olga", proposal_link(dave), **phone)
+    button(olga, "Accept").click()
+    expect(carla.locator(".drawer strong")).to_have_text("₹2.00")
+    expect(carla.locator(".last-hand-in")).to_contain_text("₹48.00")
+    assert_finished(carla)
+
+
 @pytest.mark.ci
 def test_it_takes_two_operators_to_close_a_window_and_to_settle_it(cluster, open_page):
     cluster.shell("alice", "pay bob@HDFC 7 from ICICI")
