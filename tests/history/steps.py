@@ -175,6 +175,7 @@ def command(*args: str) -> Action:
 
 def change_account(kind: Kind, account: str, amount_minor: int = 0) -> Action:
     fields = {"kind": kind, "account": account, "amount_minor": amount_minor, "currency": "INR", "memo": "case 12"}
+    fields["is_cash"] = kind is Kind.DEPOSIT
     return lambda clients, name: clients.operator.change_account(
         account_pb2.ChangeAccountRequest(payment_id=payment_id_from_key(name), actor="eve", **fields)
     )

@@ -65,6 +65,7 @@ READS = names("""
     FeedService/ListEvents FeedService/WatchEvents FeedService/GetStatements FileService/ResolveAccounts
     FileService/FindOutcomes OperatorService/TracePayment PasskeyService/ListPasskeys
     ApiKeyService/GetCurrentApiKey FeedService/GetDailySales PaymentService/LookUpPayee
+    CashService/ListDrawers
 """)
 LOGOUT, ACCEPT = "PaymentService/Logout", "ProposalService/AcceptProposal"
 PROTECTIVE = names("OperatorService/RetryInDoubt OperatorService/AuthorizeChaos ProposalService/RejectProposal")
@@ -74,6 +75,10 @@ _DEPOSIT = {"kind": "TRANSACTION_KIND_DEPOSIT", "account": "bob@HDFC", "amount_m
 CHANGE_ACCOUNT = "AccountService/ChangeAccount"
 OPERATOR_CHANGES = {
     CHANGE_ACCOUNT: [{"payment_id": str(uuid4()), "memo": "why", **_DEPOSIT}],
+    "CashService/HandInCash": [{"account": "bob@HDFC", "amount_minor": 5, "reason": "why"}],
+    "CashService/ResizeFloat": [
+        {"payment_id": str(uuid4()), "account": "bob@HDFC", "float_minor": 5, "reason": "why"}
+    ],
     "AdminService/AddUser": [
         {"name": "mallory", "role": role, "invite": True, **_WHY} for role in (Role.CUSTOMER, Role.OPERATOR)
     ],
