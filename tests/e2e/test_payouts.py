@@ -132,14 +132,23 @@ def test_a_stall_is_paid_once_and_stays_in_the_spreadsheet_which_lists_nothing_u
     assert offers(cluster, close_window(cluster))[first] == 3000
 
 
-def upload_list(cluster, content, kind="withdrawal", reason="why"):
+def upload_list(cluster, content, kind="withdrawal", reason="why", **options):
     """Return the preview of a list, or the answer to its confirmation if the preview offers one."""
     fields = {"csrf_token": cluster.dave.csrf_token("/"), "kind": kind, "name": uuid4().hex, "reason": reason}
+    fields |= options
     send = partial(cluster.dave.request, "POST", "/top-ups/list", files={"file": ("list.csv", content.encode())})
     preview = send(data=fields)
     if not preview.select("[name=previewed]"):
         return preview, None
     return preview, send(data=fields | {"previewed": preview.attribute("[name=previewed]", "value")})
+
+
+@pytest.mark.ci
+def test_the_rows_of_a_list_can_be_marked_as_cash(cluster):
+    stall = add_stall(cluster, "10")
+    upload_list(cluster, f"account,amount\n{stall},1\n", is_cash="true")
+    found = cluster.dave.get("/payments", q=stall, kind="withdrawal")
+    assert found.follow("tbody [href^='/payments/']").select("#cash")
 
 
 @pytest.mark.ci

@@ -151,9 +151,14 @@ AUDITOR, OPERATOR_USER = "eve", "dave"
 _ROLES = {**dict.fromkeys(OPENING_BALANCES, Role.CUSTOMER), AUDITOR: Role.AUDITOR, OPERATOR_USER: Role.OPERATOR}
 PASSWORD_HASH = hash_password("alice123")
 _ORIGINS = ("https://shop.example",)
+FLOAT_MINOR = 5
 USERS = [
     DeclaredUser(
-        name, role, PASSWORD_HASH, dict.fromkeys(BANKS, OPENING_BALANCES[name]), merchant=Merchant(name, _ORIGINS)
+        name,
+        role,
+        PASSWORD_HASH,
+        dict.fromkeys(BANKS, OPENING_BALANCES[name]),
+        merchant=Merchant(name, _ORIGINS, is_cashier=name == "bob", float_minor=FLOAT_MINOR * (name == "bob")),
     )
     if role is Role.CUSTOMER
     else DeclaredUser(name, role, PASSWORD_HASH)
@@ -604,9 +609,8 @@ class FuzzCluster:
         checkout_pb2_grpc.add_CheckoutServiceServicer_to_server(checkout, services)
         accounts = AccountService(self.gateway, submitter)
         account_pb2_grpc.add_AccountServiceServicer_to_server(accounts, services)
-        cash_pb2_grpc.add_CashServiceServicer_to_server(
-            CashService(self.gateway, self.access, submitter), services
-        )
+        cash = CashService(self.gateway, self.access, submitter)
+        cash_pb2_grpc.add_CashServiceServicer_to_server(cash, services)
         funding = FundingService(self.gateway, submitter, "INR")
         funding_pb2_grpc.add_FundingServiceServicer_to_server(funding, services)
         admin = AdminService(self.gateway, audit_log, self.access, submitter)
@@ -647,6 +651,7 @@ class FuzzCluster:
             payments,
             checkout,
             accounts,
+            cash,
             funding,
             admin,
             api_keys,
