@@ -12,7 +12,7 @@ from msgspec import json
 
 from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition
 from nodes.core.closed_loop.reconciliation import EntryFacts, FundingFacts
-from nodes.core.kinds import ACCOUNT_OPERATIONS
+from nodes.core.kinds import ACCOUNT_OPERATIONS, TRANSFERS
 from nodes.core.models import Decision, Kind
 from nodes.core.users.registry import RegistryChange, User, UserRow
 from nodes.storage.columns import Row
@@ -60,8 +60,10 @@ def _flags(conditions: Mapping[Any, str]) -> str:
 _SUMS = f"coalesce(sum(amount_minor / {BILLION}), 0), coalesce(sum(amount_minor % {BILLION}), 0)"
 """A sum can exceed 64 bits."""
 
-_IS_FUNDING = f"outcome <> 3 AND kind IN {sql_list(ACCOUNT_OPERATIONS)} AND amount_minor > 0"
+_IS_FUNDING = f"outcome <> 3 AND kind IN {sql_list(ACCOUNT_OPERATIONS & TRANSFERS)} AND amount_minor > 0"
 """It must match the condition of the index decision_funding."""
+_FUNDING = f"{_IS_FUNDING} AND payee_bank = $1 AND sequence + 0 > $2 AND sequence + 0 <= $3"
+"""Adding 0, as the index does, keeps a planner from walking the primary key, and so reading the payments."""
 _FUNDING_FACTS = _flags(
     {
         FundingFacts.WITHDRAWAL: f"kind = {Kind.WITHDRAWAL}",
@@ -76,8 +78,11 @@ NOT EXISTS (SELECT 1 FROM bank_transfer WHERE credited_sequence = decision.seque
 AND CAST(sequence AS text) NOT IN ({6})
 """
 
-_ENTRIES = "(bank, booking_date, id) >= ($1, $2, $3) AND (bank, booking_date, id) < ($1, $4, $5)"
-_NEWEST_ENTRY_FIRST = "ORDER BY bank DESC, booking_date DESC, id DESC"
+_ENTRIES = """
+bank = $1 AND booking_date BETWEEN $2 AND $4 AND (booking_date > $2 OR id >= $3) AND (booking_date < $4 OR id < $5)
+"""
+"""PostgreSQL would not end its scan at a comparison of rows."""
+_NEWEST_ENTRY_FIRST = "ORDER BY booking_date DESC, id DESC"
 _ENTRY_FACTS = _flags(
     {
         EntryFacts.CREDIT: "is_credit",
@@ -89,7 +94,10 @@ _ENTRY_FACTS = _flags(
         EntryFacts.EARLIER: "booking_date < $7",
     }
 )
-_IS_TOP_UP = "credited_sequence BETWEEN 1 AND $9 AND is_counted AND booking_date <= $8 AND iban = $6 AND is_credit"
+_IS_TOP_UP = """
+(credited_sequence BETWEEN 1 AND $9 AND is_counted AND booking_date <= $8 AND iban = $6 AND is_credit) IS TRUE
+"""
+"""IS TRUE makes it a filter. Otherwise a planner could scan up to $8 in every step, or choose another index."""
 _TOP_UP = EntryFacts.CREDIT | EntryFacts.BOOKED | EntryFacts.CREDITED
 """Nearly all entries are booked and credited, and adding them up without grouping is several times faster."""
 _MAY_HAVE_LINE = "(booking_date <= $8 OR credited_sequence BETWEEN 1 AND $9 OR id IN ({10}))"
@@ -98,15 +106,12 @@ _MAY_HAVE_LINE = "(booking_date <= $8 OR credited_sequence BETWEEN 1 AND $9 OR i
 class BooksReader:
     """Reads what a reconciliation needs.
 
-    ``elements`` is a SQL query for the strings of the JSON array in the parameter ``{}``. ``in_range`` tests
-    whether a decision belongs to the bank $1 and to the sequences ($2, $3], in a form for which the database
-    chooses the index ``decision_funding``.
+    ``elements`` is a SQL query for the strings of the JSON array in the parameter ``{}``.
     """
 
-    def __init__(self, query: Query, select: Select, elements: str, in_range: str) -> None:
+    def __init__(self, query: Query, select: Select, elements: str) -> None:
         self._query, self._select = query, select
         self._lists = [elements.format(f"${number}") for number in range(12)]
-        self._funding = f"{_IS_FUNDING} AND {in_range}"
 
     def _with_lists(self, statement: str) -> str:
         """Replace each ``{N}`` with a query for the elements of the parameter $N."""
@@ -116,20 +121,20 @@ class BooksReader:
 
     async def find_funding_step(self, bank: str, after: int, until: int) -> int:
         """Return the sequence number after which the newest step within (after, until] begins."""
-        select = f"SELECT sequence FROM decision WHERE {self._funding} ORDER BY payee_bank DESC, sequence DESC"  # noqa: S608
+        select = f"SELECT sequence FROM decision WHERE {_FUNDING} ORDER BY sequence + 0 DESC"  # noqa: S608
         rows = await self._query(f"{select} LIMIT 1 OFFSET {STEP_ROWS}", bank, after, until)
         return int(rows[0][0]) if rows else after
 
     async def sum_paid_in_and_out(self, bank: str, after: int, until: int) -> tuple[int, int]:
         """Return the sum of the deposits and initial balances in (after, until], and that of the withdrawals."""
-        select = f"SELECT 0, {_SUMS} FROM decision WHERE {self._funding} AND kind <> {Kind.WITHDRAWAL}"  # noqa: S608
-        select += f" UNION ALL SELECT 1, {_SUMS} FROM decision WHERE {self._funding} AND kind = {Kind.WITHDRAWAL}"  # noqa: S608
+        select = f"SELECT 0, {_SUMS} FROM decision WHERE {_FUNDING} AND kind <> {Kind.WITHDRAWAL}"  # noqa: S608
+        select += f" UNION ALL SELECT 1, {_SUMS} FROM decision WHERE {_FUNDING} AND kind = {Kind.WITHDRAWAL}"  # noqa: S608
         sums = dict(_join_sums(await self._query(select, bank, after, until)))
         return sums[0], sums[1]
 
     async def sum_funding(self, scope: FundingScope) -> list[tuple[FundingFacts, int]]:
         """Return the sums of the transactions that credit no bank transfer, by their facts."""
-        select = f"SELECT {_FUNDING_FACTS}, {_SUMS} FROM decision WHERE {self._funding} AND {_CREDITS_NO_TRANSFER}"  # noqa: S608
+        select = f"SELECT {_FUNDING_FACTS}, {_SUMS} FROM decision WHERE {_FUNDING} AND {_CREDITS_NO_TRANSFER}"  # noqa: S608
         rows = await self._query(self._with_lists(f"{select} GROUP BY 1"), *_funding_values(scope))
         return [(FundingFacts(facts), sum_minor) for facts, sum_minor in _join_sums(rows)]
 
@@ -138,8 +143,8 @@ class BooksReader:
     ) -> list[tuple[FundingFacts, Decision]]:
         """Return the newest ``limit`` of those transactions whose facts are ``wanted``, newest first."""
         select = f"""
-        SELECT sequence, {_FUNDING_FACTS} FROM decision WHERE {self._funding} AND {_CREDITS_NO_TRANSFER}
-        AND CAST({_FUNDING_FACTS} AS text) IN ({{7}}) ORDER BY payee_bank DESC, sequence DESC LIMIT $8
+        SELECT sequence, {_FUNDING_FACTS} FROM decision WHERE {_FUNDING} AND {_CREDITS_NO_TRANSFER}
+        AND CAST({_FUNDING_FACTS} AS text) IN ({{7}}) ORDER BY sequence + 0 DESC LIMIT $8
         """  # noqa: S608
         rows = await self._query(self._with_lists(select), *_funding_values(scope), _numbers(wanted), limit)
         decisions = await self.load_decisions([sequence for sequence, _ in rows])

@@ -9,6 +9,7 @@ import re
 import signal
 import ssl
 from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import httpx
@@ -19,6 +20,7 @@ from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.registry.apply import declare_settings
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
+from tests.support import camt
 from tests.support.alert_services import Receiver, count
 from tests.support.authenticator import Authenticator
 from tests.support.credentials import Authority
@@ -176,6 +178,25 @@ def test_a_configuration_that_does_not_work_is_reported(campus, name, edit, code
     with edited(campus.folder / name, edit):
         expect(campus, code, subject)
     expect(campus, code)
+
+
+def test_a_missing_week_and_a_shortfall_are_reported_until_they_are_mended(campus, tmp_path):
+    def upload(days_ago):
+        last = str(datetime.now(UTC).date() - timedelta(days_ago))
+        path.write_bytes(camt.file_of(first=first, last=last))
+        call(campus.folder, "account", "deposit-statement", str(path), "--yes").check_returncode()
+
+    path, first = tmp_path / "statement.xml", str(datetime.now(UTC).date() - timedelta(9))
+    call(campus.folder, "user", "add", "anna", "--invite", "--account=UNI").check_returncode()
+    upload(9)
+    expect(campus, "bank_statement_overdue", "UNI")
+    expect(campus, "shortfall")
+    call(campus.folder, "account", "deposit", "anna@UNI", "5", "--reason=a gift", "--id=forged").check_returncode()
+    expect(campus, "shortfall", "UNI")
+    call(campus.folder, "account", "withdraw", "anna@UNI", "5", "--reason=undone", "--id=undo").check_returncode()
+    expect(campus, "shortfall")
+    upload(1)
+    expect(campus, "bank_statement_overdue")
 
 
 def test_the_repaired_cluster_is_green_once_its_keys_are_saved(campus, tmp_path):

@@ -5,6 +5,7 @@ import pytest
 
 from interbank.blocking import run_without_loop
 from nodes.core.models import Contradiction, Outcome
+from nodes.storage.books import AFTER_ALL_ENTRIES, BEFORE_ALL_ENTRIES, EntryScope, FundingScope
 from nodes.storage.errors import TamperDetected
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from tests.support.databases import alter, flip_bit, full_table_scans, make_gateway_store
@@ -43,6 +44,27 @@ def test_the_queries_for_mandates_and_opened_accounts_use_their_partial_indexes(
     plans = str([store._execute(f"EXPLAIN QUERY PLAN {sql}", bindings).fetchall() for sql, bindings in statements])
     for index in ("mandate_by_payer", "mandate_by_payee", "decision_by_opened"):
         assert f"INDEX {index}" in plans
+
+
+def test_the_sums_of_a_reconciliation_read_only_their_indexes():
+    store, statements = make_gateway_store(), []
+    funding, entries = FundingScope("SBI", 0, 9, 0, [], []), EntryScope("SBI", "", "", "", 9, [])
+    store._connection.exec_trace = lambda _, *statement: statements.append(statement) or True
+    for read in (
+        store.books.find_funding_step("SBI", 0, 9),
+        store.books.sum_paid_in_and_out("SBI", 0, 9),
+        store.books.sum_funding(funding),
+        store.books.find_entry_step("SBI", AFTER_ALL_ENTRIES),
+        store.books.sum_entries(entries, BEFORE_ALL_ENTRIES, AFTER_ALL_ENTRIES),
+    ):
+        run_without_loop(read)
+    store._connection.exec_trace = None
+    steps = [
+        row[3] for sql, bindings in statements for row in store._execute(f"EXPLAIN QUERY PLAN {sql}", bindings)
+    ]
+    reads = [step for step in steps if " decision" in step or " bank_transfer" in step]
+    assert reads
+    assert all(step.startswith("SEARCH") and "COVERING INDEX" in step for step in reads), reads
 
 
 def test_all_mandates_are_found_without_reading_other_decisions():

@@ -14,6 +14,7 @@ from nodes.core.ledger import Account
 from nodes.core.models import Kind
 from nodes.core.process_names import API, GATEWAY
 from nodes.storage import database_at
+from nodes.storage.books import FundingScope
 from nodes.storage.errors import (
     CorruptDatabase,
     DatabaseError,
@@ -362,7 +363,9 @@ async def test_no_read_scans_a_table_that_has_grown_since_it_was_planned(postgre
             for user in ("a1", "b", "nobody"):
                 await store.history(user, 2**63 - 1, 5), await store.history_after(user, 50, 5)
                 await store.mandates_of(user, 2**63 - 1, 5), await store.opens_of(user)
-            await store.window_turnover("", "c", 10, 20)
+            await store.window_turnover("", "c", 10, 20), await store.turnover_until(["b"], 20)
+            await store.books.find_funding_step("B", 0, 9000), await store.books.sum_paid_in_and_out("B", 0, 9000)
+            await store.books.sum_funding(FundingScope("B", 0, 9000, 0, [], []))
             await store.read_follow_ons((ID, "a"), 5), await store.due_decisions(9000, ["A", "B"], 5)
             await store.commit(GatewayChanges([decision(next(sequences), kind=Kind.VOID, reference=(ID, "a"))]))
         else:
