@@ -224,7 +224,10 @@ def pair_entries(
         return paired
 
     # These traits never decide how many entries are new, but only which of several equal ones.
+    # A return may have the bank's reference and the name of the entry that it undoes.
+    pair_by(lambda transfer: (key := _bank_key(transfer)) and (key, transfer.is_reversal))
     pair_by(_bank_key)
+    pair_by(lambda transfer: (name := _fold(transfer.counterparty)) and (name, transfer.is_reversal))
     pair_by(lambda transfer: _fold(transfer.counterparty))
     guessed = pair_by(lambda transfer: transfer.is_reversal) + pair_by(lambda _: None)
     similar = defaultdict[object, list[BankTransfer]](list)

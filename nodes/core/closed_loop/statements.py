@@ -174,6 +174,7 @@ class _Books:
     def __init__(self, statement: Statement, recorded: Recorded, today: str, order: CorrectionOrder) -> None:
         self.statement, self.today, self.order = statement, today, order
         self.account, self.last_legacy_date = recorded.account, recorded.last_legacy_date
+        self.before = recorded.account
         self.corrections = {correction.id: correction for correction in recorded.corrections}
         self.days = defaultdict[str, dict[str, BankTransfer]](dict)
         for transfer in recorded.transfers:
@@ -373,9 +374,8 @@ class _Books:
         }[verdict.fault]
         state, advice = "Nothing has been imported yet", "Download the statement again, with its balances"
         if account := self.account:
-            state = (
-                f"The account is imported through {account.imported_through}, with {money(account.balance_minor)}"
-            )
+            subject = "The account is imported through" if account == self.before else "The earlier files lead to"
+            state = f"{subject} {account.imported_through}, with {money(account.balance_minor)}"
             start = min(account.imported_through, part.days[0])
             advice = f"Download a statement that starts before {start} and ends today"
         message = f"{part.name} {problem}. The difference is {money(verdict.difference_minor)}. {state}. {advice}."

@@ -11,8 +11,15 @@ from interbank.names import split_account
 from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1 import proposal_pb2
 from interbank.v1.proposal_pb2 import ProposalStep
-from nodes.bank_statements.transfers import count_and_total, describe_retries, describe_state, fingerprint
-from nodes.core.closed_loop.bank_transfers import Disposition, State
+from nodes.bank_statements.transfers import (
+    DISPOSITIONS,
+    closing_part,
+    count_and_total,
+    describe_retries,
+    describe_state,
+    fingerprint,
+)
+from nodes.core.closed_loop.bank_transfers import State
 from nodes.core.closed_loop.batches import describe_largest, is_final_decline, limit
 from nodes.core.closed_loop.batches import shorten as list_some
 from nodes.gateway.engine import PaymentEngine
@@ -35,13 +42,6 @@ from nodes.presentation.cautions import warn_of_transfer
 from nodes.presentation.declines import explain_decline
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument
 
-_DISPOSITIONS = {
-    Disposition.CASH_PAID_IN: "Cash from the cash desks that was paid into the account",
-    Disposition.OWN_MONEY: "The operator's own money",
-    Disposition.SENT_BACK: "Money that is sent back to its payer",
-    Disposition.DEPOSITED_BY_HAND: "Money that was already deposited by hand",
-}
-
 
 async def _describe_import(request: pb.ImportStatementRequest, scope: Scope) -> Description:
     engine, message = scope.engine, request.statement
@@ -58,8 +58,8 @@ async def _describe_import(request: pb.ImportStatementRequest, scope: Scope) -> 
 
     dates = sorted(day for part in found.statement.parts for day in part.days if day)
     period = " to ".join(dict.fromkeys([dates[0], dates[-1]])) if dates else "no date"
-    closing, last = "The statement reports none.", message.parts[-1]
-    if last.HasField("closing_balance_minor"):
+    closing = "The statement reports none."
+    if last := closing_part(message):
         closing = format_money(last.closing_balance_minor, last.currency)
         closing += f" on {last.closing_date}" if last.closing_date else ""
     booked = [
@@ -171,7 +171,7 @@ async def _describe_resolution(request: pb.ResolveTransferRequest, scope: Scope)
         title = f"Dismiss {subject}"
         details.append(("Effect", "No money moves, and the entry can never be credited. This cannot be undone."))
     if request.disposition:
-        details.append(("This credit is", _DISPOSITIONS[Disposition(request.disposition)]))
+        details.append(("This credit is", DISPOSITIONS[request.disposition]))
     if item.state is State.DISMISSED:
         title = f"Change why {subject} was dismissed"
     details += warn(warn_of_transfer(item.state, item.entry.is_credit))

@@ -40,7 +40,11 @@ def parse_statement(message: pb.BankStatement, settings: RegistryChange | None, 
         message_text = f"this statement is for the account {quote(iban)}, which receives no top-ups: {advice}"
         raise InvalidArgument(message_text, [("statement.iban", "must be the IBAN of a bank of this cluster")])
     assert settings is not None
-    check_field("statement.entries", len(message.entries) <= ENTRIES_MAX, f"must be at most {ENTRIES_MAX}")
+    check_field(
+        "statement.entries",
+        len(message.entries) <= ENTRIES_MAX,
+        f"must be at most {ENTRIES_MAX}: import fewer days at a time",
+    )
     entries = [_parse_entry(entry, f"statement.entries[{index}]") for index, entry in enumerate(message.entries)]
     if is_stored and not message.parts:
         return Statement(iban, banks[0], settings.currency, [Part("The statement", entries)], is_legacy=True)

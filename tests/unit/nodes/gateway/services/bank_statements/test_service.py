@@ -291,6 +291,14 @@ async def test_a_return_is_listed_with_its_member_and_a_returned_payout_is_not_c
     assert office.bank.gains() == [20, 0]
 
 
+@pytest.mark.parametrize("fields", [{"bank_reference": "B1"}, {}])
+async def test_a_credit_does_not_become_the_return_that_otherwise_equals_it(office, fields):
+    entries = transfer("nobody", **fields), transfer("nobody", is_return=True, **fields)
+    assert await office.upload(*entries) == [State.UNMATCHED, State.REVERSAL]
+    assert await office.upload(*reversed(entries)) == [State.REVERSAL, State.UNMATCHED]
+    assert await office.upload(*entries) == [State.UNMATCHED, State.REVERSAL]
+
+
 @pytest.fixture
 def shortened(monkeypatch):
     """Give Alice a reference with a leading zero, and provide her transfer without that zero."""
