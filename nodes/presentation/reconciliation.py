@@ -9,7 +9,7 @@ from interbank.csv_writer import Amount, Row
 from interbank.money import format_money
 from interbank.v1 import reconciliation_pb2 as pb
 from interbank.v1.settlement_pb2 import Window
-from nodes.core.closed_loop.reconciliation import find_last_day
+from nodes.core.closed_loop.reconciliation import find_last_day, is_statement_overdue
 from nodes.core.models import BY_GATEWAY
 
 Section = Literal["owed", "held", "explained"]
@@ -256,10 +256,12 @@ class Report:
 
     @property
     def lacks_statements(self) -> bool:
-        """Whether a statement must still be uploaded. The present always lacks today's, which is no news."""
+        """Whether a statement must still be uploaded. The present may lag by as many days as `status` allows."""
         figures = self.figures
-        ends_early = bool(figures.window) and figures.imported_through < figures.last_date
-        return bool(figures.iban) and (ends_early or not figures.first_date)
+        if not figures.first_date:
+            return bool(figures.iban)
+        imported, last_day = date.fromisoformat(figures.imported_through), date.fromisoformat(figures.last_date)
+        return imported < last_day if figures.window else is_statement_overdue(imported, last_day)
 
     def to_json(self) -> dict[str, object]:
         """Return the figures, with the amount of each line under its name. Amounts are in minor units."""

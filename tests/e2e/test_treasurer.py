@@ -118,7 +118,7 @@ def test_a_treasurer_finds_a_skipped_day_a_fee_a_recall_a_forged_deposit_and_lat
     assert amounts(page, "owed", "held", "explained") == ["€257.00", "€165.10", "-€91.90"]
     expect(page.locator("#agreement")).to_be_visible()
     expect(page.locator("#coverage")).to_contain_text(day(2))
-    expect(page.locator("#count li")).to_have_text(["Office €0.00", "Cash Desk €50.00"])
+    expect(page.locator("#count li")).to_have_text(["Office €0.00", "Drawer of Cash Desk €50.00"])
     assert_prints_on_one_sheet(page)
     look_at(page, "reconciliation")
     printed = campus.run("books", "1", "-o", "csv").removeprefix("\ufeff")
