@@ -210,6 +210,8 @@ def pair_entries(
     If ``is_loose``, and for the records of release 3.1, a missing reference equals any other.
     """
     ranked = sorted(recorded, key=lambda it: (not it.is_counted, it.is_possible_duplicate, it.is_dismissed, it.id))
+    if not ranked:
+        return list(stated)
     left, known = {transfer.id: transfer for transfer in ranked}, dict[int, BankTransfer]()
 
     def pair_by(trait: Callable[[BankTransfer], object]) -> list[BankTransfer]:
@@ -263,7 +265,7 @@ def doubt_equals(transfers: Sequence[BankTransfer], guessed: Iterable[BankTransf
             payers[key_of(transfer)].add(_fold(transfer.counterparty))
     return [
         replace(it, is_possible_duplicate=True)
-        if key_of(it) in payers and payers[key_of(it)] != {_fold(it.counterparty)}
+        if not it.reference and key_of(it) in payers and payers[key_of(it)] != {_fold(it.counterparty)}
         else it
         for it in transfers
     ]

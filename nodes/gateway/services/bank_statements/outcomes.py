@@ -136,7 +136,7 @@ async def assess(
         if isinstance(it, BankTransfer)
     }
     stated = [transfer for transfer in plan.transfers if isinstance(transfer, BankTransfer)]
-    outcomes = await read_outcomes(engine, [transfer for transfer in stated if transfer.is_credit])
+    outcomes = await read_outcomes(engine, stated)
     # A recovery may have kept the deposit of one of several equal entries, and lost the records of all.
     new = [transfer for transfer in stated if transfer.id not in stored]
     new = doubt_equals(new, [transfer for transfer in new if transfer.row_id in outcomes])
@@ -234,7 +234,8 @@ async def _restore_zeros(engine: PaymentEngine, statement: Statement) -> Stateme
         return {text: guess_references(text) for text in texts if not find_references(text)}
 
     guesses = await asyncio.get_running_loop().run_in_executor(_COMPARER, guess)
-    accounts = await _find_accounts(engine, statement.bank, set[str]().union(*guesses.values()))
+    if not (accounts := await _find_accounts(engine, statement.bank, set[str]().union(*guesses.values()))):
+        return statement
 
     def restore(entry: StatementEntry) -> StatementEntry:
         named = [reference for reference in guesses.get(entry.text, ()) if reference in accounts]
@@ -361,7 +362,7 @@ async def read_outcomes(engine: PaymentEngine, transfers: Sequence[BankTransfer]
         return await load_outcomes(state.store, [transfer.row_id for transfer in page])
 
     outcomes: dict[str, Decision] = {}
-    for page in pages(transfers, _PAGE):
+    for page in pages([transfer for transfer in transfers if transfer.is_credit], _PAGE):
         outcomes |= await engine.read(partial(read, page))
     return outcomes
 
