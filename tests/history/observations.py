@@ -230,6 +230,14 @@ def window_accounts(clients):
 
 
 @observation
+def reconciliations(clients):
+    """Also check that the two ways to the surplus agree."""
+    found = {bank: clients.operator.get_reconciliation(bank) for bank in ("HDFC", "ICICI")}
+    assert all(books.surplus_minor == books.explained_minor for books in found.values()), found
+    return {bank: {line.code: line.amount_minor for line in books.lines} for bank, books in found.items()}
+
+
+@observation
 def bank_totals(clients):
     return clients.operator.collect_totals()
 
