@@ -96,6 +96,9 @@ def download(page):
 
 def assert_prints_on_one_sheet(page):
     page.set_viewport_size({"width": 1280, "height": 900})
+    page.evaluate("() => { window.print = () => { window.isPrinted = true; }; }")
+    button(page, "Print").click()
+    assert page.evaluate("window.isPrinted")
     pdf = page.pdf(prefer_css_page_size=True)
     if folder := os.environ.get("SCREENSHOTS"):
         Path(folder, "reconciliation.pdf").write_bytes(pdf)
