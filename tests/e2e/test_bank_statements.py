@@ -150,6 +150,8 @@ def test_overlapping_statements_credit_each_transfer_once_and_staff_assign_the_r
     expect(form.locator("summary")).to_contain_text(["€40.00 in 2", "€7.00 in 1", "2"])
     form.locator("#earlier-cash summary").click()
     form.get_by_label("Cash paid in earlier").fill("123.45")
+    form.get_by_label("Cash paid in earlier").press("Enter")  # This previews again, and keeps the answer.
+    expect(form.locator("[name=earlier_cash]")).to_have_attribute("value", "123.45")
     look_at(olga, "statement-preview")
     button(olga, "Import the statement").click()
     expect(olga.get_by_text("Waiting for a second operator")).to_be_visible()

@@ -122,7 +122,7 @@ async def _import_statement(request: Request, console: Console, session: Session
         )
         transfers = done.transfers
     context: dict[str, object] = {"statement": statement, "preview": preview}
-    context |= {"closing": bank_transfers.closing_part(statement)}
+    context |= {"closing": bank_transfers.closing_part(statement), "earlier_cash": form.get("earlier_cash", "")}
     context |= {"groups": bank_transfers.group_transfers(transfers), "fingerprint": fingerprint}
     context |= {"refusal": refusal, "correction": correction, "wants_correction": "corrects" in form}
     context |= {"is_done": is_done, "digest": digest, "is_outdated": "previewed" in form and not is_done}
