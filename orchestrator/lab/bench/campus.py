@@ -9,8 +9,9 @@ Zipf's law, so the busiest stall has a quarter of all sales. Every 100 payments 
      4   an operator credits a member's bank transfer
 
 In addition, 2% of the tills' requests are cancelled, 0.5% of the sales are refunded, the cashiers' floats are
-restored, and the stalls are paid out every month. Payments are seconds apart, so each transaction has its own
-chain entry. The first sale is the *needle*, whose payer buys nothing else.
+restored, and the stalls are paid out every month. The transfers, the cash and the payouts also appear on the real
+account (`orchestrator.lab.bench.statements`). Payments are seconds apart, so each transaction has its own chain
+entry. The first sale is the *needle*, whose payer buys nothing else.
 
 This module reads no clock and performs no I/O. `orchestrator.lab.bench.preload` stores the history.
 """
@@ -35,6 +36,7 @@ from nodes.core.roles import Role, Scope
 from nodes.core.users.api_keys import ApiKey
 from nodes.core.users.registry import DeclaredUser, Merchant, User, new_user
 from orchestrator.lab.bench.history import DAY_US, NEEDLE_KEY, Batch
+from orchestrator.lab.bench.statements import Statements
 
 BANK = "UNION"
 STALLS = ("shop", *(f"stall-{rank}" for rank in range(2, 31)))
@@ -99,14 +101,19 @@ def users(password_hash: str, at_us: int) -> Iterator[User]:
 class Campus:
     """Generates the transactions in constant memory. To continue a history, pass its balances and a new seed."""
 
-    def __init__(self, currency: str, balances_minor: Mapping[str, int], seed: int) -> None:
+    def __init__(
+        self, currency: str, balances_minor: Mapping[str, int], seed: int, statements: Statements
+    ) -> None:
+        self._statements = statements
         self._currency, self._balances_minor = currency, Counter(balances_minor)
         self._random = random.Random(seed)
         self._till_ids = {stall: [api_key_id(till_key(stall, till)) for till in _TILLS] for stall in STALLS}
 
     def needle(self, at_us: int) -> Iterator[Batch]:
-        """Yield the needle, and the top-up that pays for it."""
-        yield self._commit(self._funding(THE_BANK, NEEDLE_PAYER, 2000, "bank transfer"), at_us)
+        """Yield the cashiers' floats, the needle, and the top-up that pays for the needle."""
+        for cashier in _CASHIERS:
+            yield self._commit(self._funding(THE_BANK, cashier, _FLOAT_MINOR, "float"), at_us)
+        yield self._commit(self._transfer(NEEDLE_PAYER, 2000, at_us), at_us)
         sale = self._payment(NEEDLE_PAYER, STALLS[0], 350, at_us)
         yield self._commit(replace(sale, payment_id=UUID(payment_id_from_key(NEEDLE_KEY)).bytes), at_us)
 
@@ -121,6 +128,7 @@ class Campus:
                 payout_us = next_month_us(at_us)
                 for stall in filter(self._balances_minor.get, STALLS):
                     payout = self._funding(stall, THE_BANK, self._balances_minor[stall], "takings of the month")
+                    self._statements.pay_out(payout, at_us)
                     yield self._commit(payout, at_us)
             # The members join gradually, so that a small history does not consist of first top-ups.
             member = MEMBERS[self._random.randrange(min(len(MEMBERS), 1 + number // 20))]
@@ -150,13 +158,18 @@ class Campus:
 
     def _top_up(self, member: str, at_us: int) -> Iterator[Transaction]:
         amount_minor = self._random.choice((2000, 5000, 10_000))
-        if self._random.random() < 0.5:
-            yield self._funding(THE_BANK, member, amount_minor, "bank transfer")
+        if self._random.random() < 0.5 and self._statements.covers(at_us):
+            yield self._transfer(member, amount_minor, at_us)
             return
         cashier = self._random.choice(_CASHIERS)
         if (left_minor := self._balances_minor[cashier]) < amount_minor:
-            yield self._funding(THE_BANK, cashier, _FLOAT_MINOR - left_minor, "float")
+            hand_in = self._funding(THE_BANK, cashier, _FLOAT_MINOR - left_minor, "cash handed in")
+            self._statements.pay_in(hand_in, at_us)
+            yield hand_in
         yield self._payment(cashier, member, amount_minor, at_us)
+
+    def _transfer(self, member: str, amount_minor: int, at_us: int) -> Transaction:
+        return self._statements.credit(self._funding(THE_BANK, member, amount_minor, ""), at_us)
 
     def _payment(self, payer: str, payee: str, amount_minor: int, at_us: int) -> Transaction:
         return Transaction(self._timed_id(at_us), payer, BANK, payee, BANK, amount_minor, self._currency, "")

@@ -51,6 +51,7 @@ from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_users
 from orchestrator.lab.bench import campus
 from orchestrator.lab.bench.history import DAY_US, DURATION_US, NEEDLES_US, OLD_PAYMENTS_MAX, Batch, History
+from orchestrator.lab.bench.statements import IBAN, Statements
 from orchestrator.pki.hmac_keys import require_hmac_key
 from orchestrator.supervisor.lifecycle import postgres
 
@@ -64,8 +65,14 @@ _OPERATOR = "preload"
 class _Writer:
     """Applies batches to the nodes' states, and commits many batches at once."""
 
-    def __init__(self, gateway: GatewayState, banks: Mapping[str, BankState], log: TransactionLog) -> None:
-        self._gateway, self._banks, self._log = gateway, banks, log
+    def __init__(
+        self,
+        gateway: GatewayState,
+        banks: Mapping[str, BankState],
+        log: TransactionLog,
+        statements: Statements | None,
+    ) -> None:
+        self._gateway, self._banks, self._log, self._statements = gateway, banks, log, statements
         self._decisions: list[Decision] = []
         self._windows: list[Window] = []
 
@@ -152,6 +159,8 @@ class _Writer:
         gateway = self._gateway
         changes = GatewayChanges(self._decisions, chain=gateway.chain.take_changes(), windows=self._windows)
         await gateway.store.commit(replace(changes, totals=gateway.coordinator.totals))
+        if self._statements:
+            await gateway.store.commit(self._statements.take_changes(self._decisions))
         self._log.append(self._decisions)
         for bank in self._banks.values():
             await bank.store.commit(bank.participant.ledger.take_changes(), bank.chain.take_changes())
@@ -205,7 +214,13 @@ async def _plan(
 
 
 async def _plan_closed_loop(
-    config: ClusterConfig, gateway: GatewayState, bank: BankState, payments: int, now_us: int
+    config: ClusterConfig,
+    gateway: GatewayState,
+    bank: BankState,
+    statements: Statements,
+    *,
+    payments: int,
+    now_us: int,
 ) -> tuple[int, Iterator[Batch]]:
     """Do the same as `_plan` for a closed loop. For a new history, also add its users to the registry."""
     store, first_us = gateway.store, now_us - campus.duration_us(payments)
@@ -214,7 +229,9 @@ async def _plan_closed_loop(
     if last_sequence := gateway.chain.head.last_sequence:
         [newest] = await store.read_decisions(last_sequence - 1, last_sequence)
         accounts = await bank.store.load_accounts([user.name for user in users])
-        history = campus.Campus(config.currency, {it.name: it.posted for it in accounts}, last_sequence)
+        history = campus.Campus(
+            config.currency, {it.name: it.posted for it in accounts}, last_sequence, statements
+        )
         return newest.decided_at_us, history.batches(payments, newest.decided_at_us, now_us, _monthly(config))
     for page in pages(users):
         passwords = {user.name: StoredPassword(password_hash) for user in page}
@@ -225,12 +242,18 @@ async def _plan_closed_loop(
     opened = [(user.name, campus.BANK) for user in users]
     await store.commit(GatewayChanges(registry=RegistryWrites(opened=opened, display_names=rows)))
     holders = [DeclaredUser(user.name, user.role, "", {campus.BANK: 0}) for user in users]
-    history = campus.Campus(config.currency, {}, 0)
+    history = campus.Campus(config.currency, {}, 0, statements)
     return first_us, chain(
         _openings(holders, config.currency, first_us),
         history.needle(first_us),
         history.batches(payments, first_us, now_us, _monthly(config)),
     )
+
+
+async def _load_statements(config: ClusterConfig, store: GatewayStore, payments: int, now_us: int) -> Statements:
+    account, zone = await store.tables.real_accounts.load(IBAN), parse_time_zone(config.time_zone)
+    first_us = now_us - campus.duration_us(payments)
+    return Statements(account, campus.BANK, config.currency, zone, first_us=first_us, end_us=now_us)
 
 
 def _monthly(config: ClusterConfig) -> Callable[[int], int]:
@@ -272,13 +295,16 @@ async def _preload(config: ClusterConfig, payees: int, payments: int, *, is_clos
         log = files.enter_context(closing(TransactionLog(log_file)))
         await log.open(gateway)
         state = await begin_epoch(gateway, parse_time_zone(config.time_zone), timeout_ms=0)
-        if is_closed_loop:
-            first_us, batches = await _plan_closed_loop(config, state, banks[campus.BANK], payments, now_us)
+        statements = await _load_statements(config, gateway, payments, now_us) if is_closed_loop else None
+        if statements:
+            first_us, batches = await _plan_closed_loop(
+                config, state, banks[campus.BANK], statements, payments=payments, now_us=now_us
+            )
         else:
             first_us, batches = await _plan(gateway, customers, config.currency, payments, now_us)
         with Progress(f"writing {payments:,} payments", now_us - first_us) as progress:
             schedule = _monthly(config) if is_closed_loop else None
-            await _Writer(state, banks, log).write(batches, progress, first_us, schedule)
+            await _Writer(state, banks, log, statements).write(batches, progress, first_us, schedule)
 
 
 @click.command()

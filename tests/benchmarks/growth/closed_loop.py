@@ -127,7 +127,7 @@ def _load_s(browser: httpx.Client, path: str, expected: str) -> float:
     raise CommandError(f"{path} responded with status {status}, and does not show {expected}")
 
 
-def _time_pages(
+def time_pages(
     history: History, settings: Settings, browser: httpx.Client, pages: Iterable[tuple[str, str, str]]
 ) -> Iterator[Figure]:
     """Load each page, given as a title, a path and an expected text. The first load finds nothing cached."""
@@ -155,14 +155,14 @@ def measure_screens(history: History, settings: Settings) -> Iterator[Figure]:
         nodes = NodeMemory(shop)
         with shop.browser(MEMBERS[0]) as browser:
             pages = [("A member's wallet", "/account", _euros(books.balance_minor(MEMBERS[0])))]
-            yield from _time_pages(history, settings, browser, pages)
+            yield from time_pages(history, settings, browser, pages)
         with shop.browser(MERCHANT) as browser:
             pages = [
                 ("The busiest stall's wallet", "/account", _euros(books.balance_minor(MERCHANT))),
                 ("That stall's takings of a day", *takings(day, day + _DAY)),
                 ("That stall's takings of a month", *takings(month, next_month)),
             ]
-            yield from _time_pages(history, settings, browser, pages)
+            yield from time_pages(history, settings, browser, pages)
         shift_us = int(datetime.combine(day, datetime.min.time(), books.zone).timestamp()) * 1_000_000
         for started_at_us, title, path, expected in (
             (0, "sale screen", "/till", 'name="amount"'),
@@ -178,7 +178,7 @@ def measure_screens(history: History, settings: Settings) -> Iterator[Figure]:
                 browser.headers["Cookie"] = (
                     f"{till_cookie_name(shop.load_tls())}={started_at_us}.{till_key(MERCHANT)}"
                 )
-                yield from _time_pages(history, settings, browser, [(f"A till's {title}", path, expected)])
+                yield from time_pages(history, settings, browser, [(f"A till's {title}", path, expected)])
         with shop.browser(OPERATOR) as browser:
             today, stream = datetime.now(books.zone).date(), "/overview/figures/live"
             pages = [
@@ -189,7 +189,7 @@ def measure_screens(history: History, settings: Settings) -> Iterator[Figure]:
                     f"Sales today</span>{_total(books.sales_minor, today)}",
                 ),
             ]
-            yield from _time_pages(history, settings, browser, pages)
+            yield from time_pages(history, settings, browser, pages)
         yield _peak_figure("Screens", history, nodes)
         shop.down()  # The loads of today's figures have counted a part of the chart.
         shop.serve()
@@ -199,7 +199,7 @@ def measure_screens(history: History, settings: Settings) -> Iterator[Figure]:
                 stream,
                 f"Sales {_total(books.sales_minor, today - 29 * _DAY)}",
             )
-            yield from _time_pages(history, settings, browser, [chart])
+            yield from time_pages(history, settings, browser, [chart])
 
 
 def measure_searches(history: History, settings: Settings) -> Iterator[Figure]:
@@ -228,7 +228,7 @@ def measure_searches(history: History, settings: Settings) -> Iterator[Figure]:
         for user, whose in ((OPERATOR, "Staff's"), (MERCHANT, "A stall's")):
             with shop.browser(user) as browser:
                 pages = [(f"{whose} search for {what}", path, expected) for what, path, expected in searches[user]]
-                yield from _time_pages(history, settings, browser, pages)
+                yield from time_pages(history, settings, browser, pages)
 
 
 def measure_report(history: History, _: Settings) -> Iterator[Figure]:
