@@ -1,0 +1,131 @@
+"""Compares what the cluster's RPCs say with the model. A difference raises `AssertionError`."""
+
+from collections import Counter
+from datetime import date, datetime
+
+from interbank.names import format_transaction_id
+from interbank.v1 import bank_statement_pb2
+from interbank.v1 import reconciliation_pb2 as pb
+from nodes.core.models import THE_BANK, Kind
+from tests.simulation.books.cluster import Cluster
+from tests.simulation.books.model import BANK, HELD, OWED, ZONE, Model, Movement
+
+
+def require_equal(found: object, expected: object, what: str) -> None:
+    """Raise `AssertionError` with both values unless they are equal."""
+    assert found == expected, f"{what}: the cluster has {found}, and the model has {expected}"
+
+
+def read_movements(cluster: Cluster) -> list[Movement]:
+    """Return the committed transactions in the gateway's log."""
+    movements = []
+    for decision in cluster.read_decisions():
+        order = decision.transaction
+        if decision.is_committed:
+            movement = Movement(
+                format_transaction_id(*order.key),
+                decision.sequence,
+                datetime.fromtimestamp(decision.decided_at_us // 1_000_000, ZONE).date(),
+                "" if order.payer == THE_BANK else f"{order.payer}@{order.payer_bank}",
+                "" if order.payee == THE_BANK else f"{order.payee}@{order.payee_bank}",
+                order.amount_minor,
+                order.kind is Kind.OPEN,
+            )
+            movements.append(movement)
+    return movements
+
+
+def list_unmatched(cluster: Cluster) -> dict[str, bank_statement_pb2.BankTransfer]:
+    """Return the transfers that wait for staff, by their IDs."""
+    transfers, token = {}, ""
+    while True:
+        page = cluster.call("ListUnmatchedTransfers", page_token=token)
+        transfers |= {transfer.id: transfer for transfer in page.transfers}
+        if not (token := page.next_page_token):
+            return transfers
+
+
+def link_credits(cluster: Cluster, model: Model, ordered: set[str]) -> None:
+    """Read the transactions. Each must be among those that the test has ``ordered``, or credit an entry."""
+    model.movements = read_movements(cluster)
+    unknown = {movement.id for movement in model.movements if not movement.is_opening}
+    unknown -= ordered | model.credits.keys()
+    credited = model.credited_ids()
+    for entry_id, row in reversed(model.records.rows.items()):
+        if unknown and entry_id not in credited:
+            transfers = cluster.call("ListUnmatchedTransfers", id=entry_id).transfers
+            assert transfers, f"{row} is not recorded"
+            [transfer] = transfers
+            if transfer.state == bank_statement_pb2.BANK_TRANSFER_STATE_CREDITED:
+                model.credits[transfer.transaction_id] = entry_id, row.entry.key
+                unknown.discard(transfer.transaction_id)
+    assert not unknown, f"nobody has ordered {unknown}"
+
+
+def check_transfers(cluster: Cluster, model: Model, genuine: Counter) -> None:
+    """Require that each recorded credit is credited once, dismissed or listed.
+
+    ``genuine`` counts the keys that any file has contained.
+    """
+    records, deposited = model.records, Counter()
+    for movement in model.movements:
+        if movement.id in model.credits:
+            deposited[key := model.credits[movement.id][1]] += 1
+            require_equal(movement.amount_minor, key.amount_minor, f"the deposit for {key}")
+    assert not deposited - genuine, f"credited more than once: {deposited - genuine}"
+    counted = {entry_id: row for entry_id, row in records.rows.items() if row.is_counted}
+    require_equal(Counter(row.entry.key for row in counted.values()), records.counted, "the entries with IDs")
+    listed, credited = list_unmatched(cluster), model.credited_ids()
+    for entry_id, row in counted.items():
+        if row.entry.key.amount_minor > 0:
+            is_resolved = entry_id in credited or bool(row.disposition)
+            require_equal(entry_id in listed, not is_resolved, f"whether {row} is listed")
+    [account] = cluster.call("ListUnmatchedTransfers").accounts
+    require_equal(
+        (account.bank, account.first_date, account.imported_through, account.balance_minor),
+        (BANK, str(records.first_day or ""), str(records.end.day) if records.end else "", records.balance_minor),
+        "the real account",
+    )
+
+
+def check_reconciliation(cluster: Cluster, model: Model, bank: str, window: int, day: date, sequence: int) -> None:
+    """Require that the lines and the totals are the model's for a window that ends at ``day`` and ``sequence``."""
+    what = f"window {window} of {bank}"
+    page, expected = (
+        cluster.call("GetReconciliation", bank=bank, window=window),
+        model.reconcile(bank, day, sequence),
+    )
+    require_equal(page.last_date, str(day), f"the last day of {what}")
+    found = Counter({_name_of(line.code): line.amount_minor for line in page.lines})
+    differences = {name: (found[name], expected[name]) for name in {*found, *expected}}
+    differences = {name: pair for name, pair in differences.items() if pair[0] != pair[1]}
+    assert not differences, f"{what} has other lines than the model (cluster, model): {differences}"
+    owed_minor, held_minor = (sum(expected[name] for name in section) for section in (OWED, HELD))
+    surplus_minor = held_minor - owed_minor
+    require_equal(
+        (page.owed_minor, page.held_minor, page.surplus_minor, page.explained_minor),
+        (owed_minor, held_minor, surplus_minor, surplus_minor),
+        f"the totals of {what}",
+    )
+
+
+def check_items(cluster: Cluster, bank: str, window: int) -> None:
+    """Require that the items of each line add up to that line, and that the newest item comes first."""
+    for line in cluster.call("GetReconciliation", bank=bank, window=window).lines:
+        what, items, token = f"{_name_of(line.code)} in window {window} of {bank}", [], ""
+        while True:
+            page = cluster.call(
+                "ListReconciliationItems", bank=bank, window=window, line=line.code, page_token=token
+            )
+            items += page.items
+            if not (token := page.next_page_token):
+                break
+        require_equal(
+            sum(item.amount_minor for item in items), line.amount_minor, f"the sum of the items of {what}"
+        )
+        dates = [item.date for item in items]
+        require_equal(dates, sorted(dates, reverse=True), f"the dates of the items of {what}")
+
+
+def _name_of(code: int) -> str:
+    return pb.ReconciliationLine.Name(code).removeprefix("RECONCILIATION_LINE_")

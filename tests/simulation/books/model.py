@@ -1,0 +1,256 @@
+"""What the books of a closed loop must say. This module imports nothing from the product.
+
+The model knows the truth about the real account, which the cluster sees only through statements. It has two other
+sources, which are facts and not rules: the committed transactions, and the IDs that the cluster gives to entries.
+Amounts are signed minor units.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from datetime import date, timedelta
+from typing import NamedTuple
+from zoneinfo import ZoneInfo
+
+BANK, CASH_BANK = "UNION", "COOP"
+"""Only the first bank has a real account."""
+IBAN, CURRENCY, ZONE = "DE89370400440532013000", "EUR", ZoneInfo("Europe/Berlin")
+DAY = timedelta(days=1)
+STALLS = f"cafe@{BANK}", f"kiosk@{CASH_BANK}"
+FLOATS_MINOR = {f"desk1@{BANK}": 30_000, f"desk2@{BANK}": 20_000, f"desk3@{CASH_BANK}": 10_000}
+"""The size of each cashier's float. Every other account is a stall's or a member's."""
+
+NOW = 2**63
+"""A sequence number after all others."""
+OWED = "MEMBERS", "STALLS", "WAITING_CREDITS"
+HELD = "REAL_ACCOUNT", "CASH_IN_DRAWERS", "CASH_IN_OFFICE"
+
+
+class Key(NamedTuple):
+    """All that distinguishes entries. ``reference`` is the account that a valid reference names, or empty."""
+
+    day: date
+    amount_minor: int
+    reference: str = ""
+
+
+class Entry(NamedTuple):
+    """An entry on a statement. ``kind`` says what it is, and ``recalls`` is the credit that it takes back."""
+
+    key: Key
+    kind: str
+    number: int
+    recalls: Key | None = None
+
+    @property
+    def counts(self) -> bool:
+        """Whether the entry is part of the balance."""
+        return self.kind not in ("pending", "foreign")
+
+
+class Cut(NamedTuple):
+    """A place on the real account at which a file begins or ends: on ``day``, after ``position`` entries."""
+
+    day: date
+    position: int
+
+
+class File(NamedTuple):
+    """A downloaded statement, which somebody may have edited."""
+
+    start: Cut
+    end: Cut
+    opening_minor: int
+    entries: Sequence[Entry]
+    closing_minor: int
+    opening_day: date
+    """The date of the opening balance, which some banks take from the previous statement."""
+
+    @property
+    def first_day(self) -> date:
+        """The first day that a reader of the file knows it to cover."""
+        days = [entry.key.day for entry in self.entries if entry.kind != "pending"]
+        return min([*days, self.end.day, self.opening_day + DAY])
+
+
+class Movement(NamedTuple):
+    """A committed transaction. A deposit or an opening has no ``payer``, and a withdrawal has no ``payee``."""
+
+    id: str
+    sequence: int
+    day: date
+    payer: str
+    payee: str
+    amount_minor: int
+    is_opening: bool
+
+
+@dataclass
+class Row:
+    """An entry that the cluster has recorded. ``disposition`` is set if staff have dismissed it."""
+
+    entry: Entry
+    is_counted: bool
+    disposition: str = ""
+
+
+def total(keys: Counter[Key]) -> int:
+    """Return the sum of the amounts."""
+    return sum(key.amount_minor * count for key, count in keys.items())
+
+
+def count_keys(entries: Iterable[Entry]) -> Counter[Key]:
+    """Return the keys of the entries that are part of the balance."""
+    return Counter(entry.key for entry in entries if entry.counts)
+
+
+@dataclass
+class Records:
+    """What the cluster knows about the real account. A recovery returns to an earlier copy of it."""
+
+    first_day: date | None = None
+    opening_minor: int = 0
+    earlier_cash_minor: int = 0
+    end: Cut | None = None
+    counted: Counter[Key] = field(default_factory=Counter)
+    gaps: list[tuple[date, Counter[Key]]] = field(default_factory=list)
+    """The date of each correction, and the real entries for which it still stands in."""
+    rows: dict[str, Row] = field(default_factory=dict)
+
+    @property
+    def balance_minor(self) -> int:
+        """The balance that the next statement must continue."""
+        return self.opening_minor + total(self.counted) + sum(total(gap) for _, gap in self.gaps)
+
+    def find_new(self, file: File) -> Counter[Key]:
+        """Return the entries that an import of the file would add."""
+        first_day = self.first_day or file.start.day
+        return count_keys(entry for entry in file.entries if entry.key.day >= first_day) - self.counted
+
+    def add(self, file: File) -> bool | None:
+        """Import a file regardless, and return whether the cluster must accept it, or None if it may choose."""
+        keys, new = count_keys(file.entries), self.find_new(file)
+        if self.end is None:
+            self.first_day, self.opening_minor, self.end = file.first_day, file.opening_minor, file.start
+        before_minor, is_old = self.balance_minor, file.end.day <= self.end.day
+        may_repeat = file.opening_minor == before_minor and new != keys
+        self.counted += new
+        left, is_partial = Counter(new), False
+        for number, (day, gap) in enumerate(self.gaps):
+            self.gaps[number] = day, gap - left
+            is_partial |= bool(gap & left and gap - left)
+            left -= gap
+        self.end = max(self.end, file.end)
+        if file.opening_minor + total(keys) != file.closing_minor:
+            return False
+        if self.balance_minor == file.closing_minor:
+            return None if may_repeat or is_partial else True
+        return None if is_old and self.balance_minor == before_minor else False
+
+    def correct(self, file: File, real: Sequence[Entry], known_day: date) -> int:
+        """After `add`, let a correction stand in for the ``real`` entries that are missing. Return its amount.
+
+        It gets the file's first day if that follows the last imported day, ``known_day``, and else its last day.
+        """
+        gap = count_keys(entry for entry in real[: file.end.position] if entry.key.day >= self.first_day)
+        gap -= sum((earlier for _, earlier in self.gaps), self.counted)
+        if forged_minor := self.balance_minor + total(gap) - file.closing_minor:
+            gap[Key(date.min, -forged_minor)] += 1  # No download will ever fill this.
+        self.gaps.append((file.first_day if file.first_day > known_day else file.end.day, gap))
+        return total(gap)
+
+
+@dataclass
+class Model:
+    """The books of both banks."""
+
+    records: Records = field(default_factory=Records)
+    movements: list[Movement] = field(default_factory=list)
+    cash: set[str] = field(default_factory=set)
+    """The IDs of the deposits and withdrawals that staff have marked as cash."""
+    credits: dict[str, tuple[str, Key]] = field(default_factory=dict)
+    """The ID and the key of the entry that a deposit credits, by the ID of the deposit."""
+
+    def reconcile(self, bank: str, last_day: date, last_sequence: int) -> Counter[str]:
+        """Return the amount of each line."""
+        records = self.records if bank == BANK else Records()
+        first_day = records.first_day if records.first_day and records.first_day <= last_day else None
+        movements = [movement for movement in self.movements if movement.sequence <= last_sequence]
+        booked = {
+            entry_id: row
+            for entry_id, row in records.rows.items()
+            if row.is_counted and row.entry.key.day <= last_day
+        }
+        lines = Counter[str]()
+        self._add_balances(lines, bank, movements)
+        for movement in movements:
+            gain_minor = movement.amount_minor * (_is_at(bank, movement.payee) - _is_at(bank, movement.payer))
+            if (line := self._line_of(movement, first_day, booked)) == "CASH_IN_OFFICE":
+                lines[line] += gain_minor
+            elif line:
+                lines[line] -= gain_minor
+        if first_day:
+            corrections_minor = sum(total(gap) for day, gap in records.gaps if day <= last_day)
+            lines["REAL_ACCOUNT"] += records.opening_minor + corrections_minor
+            lines["CORRECTIONS"] += corrections_minor
+            lines["STARTING_SURPLUS"] += records.opening_minor - records.earlier_cash_minor
+            lines["CASH_IN_OFFICE"] -= records.earlier_cash_minor
+        credited = self.credited_ids(last_sequence)
+        recalled = {row.entry.recalls for row in records.rows.values()}
+        for entry_id, row in booked.items():
+            amount_minor = row.entry.key.amount_minor
+            lines["REAL_ACCOUNT"] += amount_minor
+            if amount_minor < 0:
+                lines["OTHER_DEBITS"] += amount_minor
+            elif entry_id in credited:
+                pass
+            elif row.disposition == "CASH_PAID_IN":
+                lines["CASH_IN_OFFICE"] -= amount_minor
+            elif row.disposition or row.entry.key in recalled or row.entry.kind == "returned payout":
+                lines["OTHER_CREDITS"] += amount_minor
+            else:
+                lines["WAITING_CREDITS"] += amount_minor
+        return lines
+
+    def credited_ids(self, last_sequence: int = NOW) -> set[str]:
+        """Return the IDs of the entries whose deposits have committed by a sequence number."""
+        deposits = (movement for movement in self.movements if movement.sequence <= last_sequence)
+        return {self.credits[deposit.id][0] for deposit in deposits if deposit.id in self.credits}
+
+    def balances_minor(self, movements: Iterable[Movement] | None = None) -> Counter[str]:
+        """Return the balance of each account after the ``movements``, or now."""
+        balances_minor = Counter[str]()
+        for movement in self.movements if movements is None else movements:
+            balances_minor[movement.payer] -= movement.amount_minor
+            balances_minor[movement.payee] += movement.amount_minor
+        return balances_minor
+
+    def _add_balances(self, lines: Counter[str], bank: str, movements: Iterable[Movement]) -> None:
+        for account, balance_minor in self.balances_minor(movements).items():
+            if not _is_at(bank, account):
+                continue
+            if account in FLOATS_MINOR:
+                lines["CASH_IN_DRAWERS"] += FLOATS_MINOR[account] - balance_minor
+                lines["CASH_IN_OFFICE"] -= FLOATS_MINOR[account]
+            else:
+                lines["STALLS" if account in STALLS else "MEMBERS"] += balance_minor
+
+    def _line_of(self, movement: Movement, first_day: date | None, booked: dict[str, Row]) -> str:
+        """Return the line of a transaction, or an empty string if it credits a booked entry."""
+        if movement.payer and movement.payee:
+            return "OTHER_BANKS"
+        if movement.is_opening:
+            return "OTHER_DEPOSITS" if first_day and movement.day >= first_day else "STARTING_SURPLUS"
+        entry_id, key = self.credits.get(movement.id, ("", None))
+        if entry_id in self.records.rows:
+            unbooked = "STARTING_SURPLUS" if first_day and key.day < first_day else "CREDITED_WITHOUT_ENTRY"
+            return "" if entry_id in booked else unbooked
+        if movement.id in self.cash or (movement.payer or movement.payee) in FLOATS_MINOR:
+            return "CASH_IN_OFFICE"
+        if first_day and movement.day < first_day:
+            return "STARTING_SURPLUS"
+        return "OTHER_DEPOSITS" if movement.payee else "OTHER_WITHDRAWALS"
+
+
+def _is_at(bank: str, account: str) -> bool:
+    return account.endswith(f"@{bank}")

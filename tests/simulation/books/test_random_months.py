@@ -1,0 +1,32 @@
+"""A few short histories. ``make simulate-books`` plays many long ones."""
+
+from collections import Counter
+
+import pytest
+
+from tests.simulation.books.play import play
+
+pytestmark = [pytest.mark.slow, pytest.mark.ci]
+
+RUNS_MIN, RUNS_MAX, DAYS = 4, 20, 12
+RARE_EVENTS = {
+    "assignment",
+    "close the month",
+    "correction",
+    "filled gap",
+    "go back",
+    "killed import",
+    "lose log tail",
+    "refusal",
+    "upload edited",
+    "upload forged",
+}
+
+
+def test_the_reconciliation_equals_the_models_and_each_transfer_is_credited_once_or_listed(tmp_path_factory):
+    seen = Counter()
+    for seed in range(RUNS_MAX):
+        seen += play(seed, DAYS, tmp_path_factory.mktemp("books"))
+        if seed + 1 >= RUNS_MIN and seen.keys() >= RARE_EVENTS:
+            return
+    pytest.fail(f"no history has contained {RARE_EVENTS - seen.keys()}")
