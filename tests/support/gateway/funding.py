@@ -18,6 +18,8 @@ class LedgerConnection(FakeConnection):
 
     ceiling_room_minor = 2**63 - 1
 
+    reported_opening_minor = OPENING_MINOR
+
     def __init__(self, name, folder):
         super().__init__(name)
         store = run_without_loop(database_at(folder / f"{name}.db").open_bank(name))
@@ -69,7 +71,7 @@ class LedgerConnection(FakeConnection):
         page = await self.list_balances("", 10)
         return bank_pb2.GetBalancesResponse(
             balances=[balance for balance in page.balances if balance.account == f"{user}@{self.name}"],
-            opening_minor=OPENING_MINOR if user in ("alice", "bob") else 0,
+            opening_minor=self.reported_opening_minor if user in ("alice", "bob") else 0,
             has_own_ledger=self.has_own_ledger,
             ceiling_room_minor=self.ceiling_room_minor,
         )

@@ -72,6 +72,7 @@ async def office(desk, tmp_path):
     await desk.gateway.change("alice", accounts=[{"bank": "HDFC"}], merchant={"name": "Stall"})
     await desk.gateway.change("bob", accounts=[{"bank": "ICICI"}])
     banks = [LedgerConnection(name, tmp_path) for name in ("HDFC", "ICICI")]
+    banks[0].reported_opening_minor = 0  # A payout then owes only what a test has deposited.
     for bank in banks:
         await bank.connect(desk.gateway)
     yield Office(desk, banks)
