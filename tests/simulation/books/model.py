@@ -35,11 +35,11 @@ class Key(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """An entry on a statement. ``kind`` says what it is, and ``recalls`` is the credit that it takes back."""
+    """An entry on a statement, after ``position`` others. ``recalls`` is the credit that it takes back."""
 
     key: Key
     kind: str
-    number: int
+    position: int
     recalls: Key | None = None
 
     @property
@@ -109,6 +109,7 @@ class Records:
     """What the cluster knows about the real account. A recovery returns to an earlier copy of it."""
 
     first_day: date | None = None
+    first_position: int = 0
     opening_minor: int = 0
     earlier_cash_minor: int = 0
     end: Cut | None = None
@@ -124,14 +125,22 @@ class Records:
 
     def find_new(self, file: File) -> Counter[Key]:
         """Return the entries that an import of the file would add."""
-        first_day = self.first_day or file.start.day
-        return count_keys(entry for entry in file.entries if entry.key.day >= first_day) - self.counted
+        return self.count_since_start(file.entries) - self.counted
+
+    def count_since_start(self, entries: Iterable[Entry]) -> Counter[Key]:
+        """Return the keys of the entries that the opening balance does not include."""
+        return count_keys(entry for entry in entries if entry.position >= self.first_position)
 
     def add(self, file: File) -> bool | None:
         """Import a file regardless, and return whether the cluster must accept it, or None if it may choose."""
         keys, new = count_keys(file.entries), self.find_new(file)
         if self.end is None:
             self.first_day, self.opening_minor, self.end = file.first_day, file.opening_minor, file.start
+            self.first_position = file.start.position
+        # A reader cannot tell which of the first day's unknown entries the opening balance includes.
+        straddles_start = any(key.day == self.first_day for key in new) and any(
+            entry.key.day == self.first_day and entry.position < self.first_position for entry in file.entries
+        )
         before_minor, is_old = self.balance_minor, file.end.day <= self.end.day
         may_repeat = file.opening_minor == before_minor and new != keys
         self.counted += new
@@ -144,7 +153,7 @@ class Records:
         if file.opening_minor + total(keys) != file.closing_minor:
             return False
         if self.balance_minor == file.closing_minor:
-            return None if may_repeat or is_partial else True
+            return None if may_repeat or is_partial or straddles_start else True
         return None if is_old and self.balance_minor == before_minor else False
 
     def correct(self, file: File, real: Sequence[Entry], known_day: date) -> int:
@@ -152,7 +161,7 @@ class Records:
 
         It gets the file's first day if that follows the last imported day, ``known_day``, and else its last day.
         """
-        gap = count_keys(entry for entry in real[: file.end.position] if entry.key.day >= self.first_day)
+        gap = self.count_since_start(real[: file.end.position])
         gap -= sum((earlier for _, earlier in self.gaps), self.counted)
         if forged_minor := self.balance_minor + total(gap) - file.closing_minor:
             gap[Key(date.min, -forged_minor)] += 1  # No download will ever fill this.

@@ -2,9 +2,9 @@
 
 from collections import Counter
 from collections.abc import Callable
-from contextlib import suppress
 from copy import deepcopy
 from datetime import date, datetime, time
+from functools import cached_property
 from pathlib import Path
 from random import Random
 from uuid import UUID
@@ -88,9 +88,8 @@ class Play:
                 self._moments_us.append(self._cluster.now_us)
             self._begin_next_day()
         self._note("download everything")
-        assert self._import([self._export(self._bank.start_of(self._first_day))]), "the whole account is refused"
-        real = count_keys(entry for entry in self._bank.entries if entry.key.day >= self._first_day)
-        assert not real - self._model.records.counted
+        assert self._import([self._export(self._start)]), "the whole account is refused"
+        assert not count_keys(self._bank.entries[self._start.position :]) - self._model.records.counted
         self._check(is_thorough=True)
 
     def _note(self, event: str, details: object = "") -> None:
@@ -193,6 +192,11 @@ class Play:
 
     # -- statements -------------------------------------------------------------
 
+    @cached_property
+    def _start(self) -> Cut:
+        """Where the first statement begins. Do not ask before that day."""
+        return self._random.choice((self._bank.start_of, self._bank.middle_of))(self._first_day)
+
     def _export(self, start: Cut, end: Cut | None = None) -> File:
         return self._bank.export(start, max(start, end or self._bank.end_of(self._today)))
 
@@ -203,7 +207,7 @@ class Play:
         """Return where a download begins, after files that have reached ``end``."""
         bank = self._bank
         if end is None:
-            return bank.start_of(self._first_day)
+            return self._start
         earlier, later = self._some_day(_FIRST_DAY, end.day), min(self._today, end.day + 2 * DAY)
         next_day = bank.start_of(min(self._today, end.day + DAY))
         starts = end, next_day, bank.start_of(end.day), bank.start_of(earlier), bank.start_of(later)
@@ -223,10 +227,11 @@ class Play:
         if self._import([file], may_be_killed=True) or not records.end:
             return
         overlaps_gap = any(gap & records.find_new(file) for _, gap in records.gaps)
+        overlaps_gap |= file.start.position < records.first_position
         if file.end > records.end and not overlaps_gap and self._random.random() < 0.7:
             self._import([file], is_corrected=True, may_be_killed=True)
         elif self._random.random() < 0.5:
-            assert self._import([self._export(self._bank.start_of(self._first_day))]), "the advice does not work"
+            assert self._import([self._export(self._start)]), "the advice does not work"
 
     def _upload_several(self) -> None:
         if self._today >= self._first_day:
@@ -238,8 +243,10 @@ class Play:
 
     def _upload_edited(self) -> None:
         """Raise or drop one entry, and leave the balances alone."""
+        if self._today < self._first_day:
+            return
         file = self._choose_file(self._model.records.end)
-        if self._today >= self._first_day and (entries := [entry for entry in file.entries if entry.counts]):
+        if entries := [entry for entry in file.entries if entry.counts]:
             victim = self._random.choice(entries)
             raised = victim._replace(key=victim.key._replace(amount_minor=10 * victim.key.amount_minor))
             edited = [raised if entry == victim else entry for entry in file.entries]
@@ -250,7 +257,7 @@ class Play:
         """Add a credit, with a debit or with a higher closing balance. Only a correction repairs the latter."""
         if self._today < self._first_day:
             return
-        true_file = self._export(self._bank.start_of(self._first_day))
+        true_file = self._export(self._start)
         credit, debit = self._bank.forge(self._today)
         self._forged[credit.key] += 1
         if self._random.random() < 0.5:
@@ -307,10 +314,11 @@ class Play:
             self._cluster.call("ImportStatement", request)
         except Killed:
             self._note("killed import")
-            with suppress(AssertionError):
+            try:
                 self._check()
-                return True
-            self._model.records = before  # The only alternative is that nothing was recorded.
+            except AssertionError:  # The only alternative is that nothing was recorded.
+                self._model.records = before
+                self._check()
         else:
             self._check_new_credits(before, after, is_corrected=is_corrected, is_filling=is_filling)
         return True
@@ -397,20 +405,25 @@ class Play:
     def _go_back(self) -> None:
         """Return to the backup's records. Those of the surviving deposits stay, but no longer count."""
         self._change("DEPOSIT", MEMBERS[0], 99_900)  # This is what the thief has done.
-        self._cluster.go_back(self._random.choice(self._moments_us))
+        self._cluster.go_back(max(self._random.choices(self._moments_us, k=2)))
         model, records = self._model, self._backed_up.records
         for movement in checks.read_movements(self._cluster):
             if (entry_id := model.credits.get(movement.id, ("",))[0]) in model.records.rows:
                 records.rows.setdefault(entry_id, Row(model.records.rows[entry_id].entry, is_counted=False))
+        if not all(row.is_counted for row in records.rows.values()):
+            self._note("step back that keeps a credit")
         if records.rows and not records.end:  # The deposits show that the account had been started.
             records.first_day, records.opening_minor = model.records.first_day, model.records.opening_minor
-            records.end = self._bank.end_of(records.first_day - DAY)
+            records.first_position = model.records.first_position
+            records.end = Cut(records.first_day - DAY, records.first_position)
         model.records = records
         self._back_up()
 
     def _lose_log_tail(self) -> None:
         """Keep the later transactions, which the banks know. Only the gateway knew which of them were cash."""
         self._cluster.lose_log_tail()
+        if self._model.credited_ids() - self._shipped.records.rows.keys():
+            self._note("lost record of a credit")
         self._model.records, self._model.cash = self._shipped.records, self._shipped.cash
         self._back_up()
 

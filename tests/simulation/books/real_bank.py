@@ -59,13 +59,13 @@ class RealBank:
                 return
             recalls = random.choice(recent)
             amount_minor, reference = -recalls.amount_minor, recalls.reference
-        self.entries.append(Entry(Key(day, amount_minor, reference), kind, next(self._numbers), recalls))
+        self.entries.append(Entry(Key(day, amount_minor, reference), kind, len(self.entries), recalls))
 
     def forge(self, day: date) -> tuple[Entry, Entry]:
         """Return a credit that was never booked, and a debit that would hide it."""
         amount_minor = self._unique_amount_minor()
-        credit = Entry(Key(day, amount_minor, self._random.choice(MEMBERS)), "forged", next(self._numbers))
-        return credit, Entry(Key(day, -amount_minor), "forged", next(self._numbers))
+        credit = Entry(Key(day, amount_minor, self._random.choice(MEMBERS)), "forged", len(self.entries))
+        return credit, Entry(Key(day, -amount_minor), "forged", len(self.entries))
 
     def _unique_amount_minor(self) -> int:
         return 6001 + 10 * next(self._numbers)
@@ -118,7 +118,7 @@ class RealBank:
                     is_booked=entry.kind != "pending",
                     is_reversal=entry.kind == "recall",
                     is_return=entry.kind == "returned payout",
-                    bank_reference=f"B{entry.number}" if has_references else "",
+                    bank_reference=f"B{entry.position}{entry.kind[0]}" if has_references else "",
                     text=f"{wording}{reference}",
                     counterparty=f"Payer {abs(amount_minor)}",
                 )

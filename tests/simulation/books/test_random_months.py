@@ -14,10 +14,10 @@ RARE_EVENTS = {
     "close the month",
     "correction",
     "filled gap",
-    "go back",
     "killed import",
-    "lose log tail",
+    "lost record of a credit",
     "refusal",
+    "step back that keeps a credit",
     "upload edited",
     "upload forged",
 }
