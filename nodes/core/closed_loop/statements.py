@@ -22,6 +22,7 @@ and to the days that release 3.1 has recorded.
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from enum import IntEnum
+from itertools import chain, combinations
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -42,6 +43,8 @@ from nodes.core.models import Record
 
 DAYS_AHEAD_MAX = 5
 """A bank may book on its next working day, which can follow a long weekend."""
+_COMBINED_MAX = 10
+"""Every combination of this many open corrections is tried when a statement may fill some of them."""
 
 
 class Part(Record, frozen=True):
@@ -272,7 +275,10 @@ class _Books:
         """
         first, last = part.days
         within = [it for it in self._open_corrections() if first <= it.booking_date <= last]
-        choices = [[], *([correction] for correction in within), within]
+        # A correction that no download can fill, such as that of a forgery, must not block the others.
+        newest = within[-_COMBINED_MAX:]
+        groups = (group for size in range(2, len(newest) + 1) for group in combinations(newest, size))
+        choices = chain([()], combinations(within, 1), [tuple(within)], groups)
         chosen = next((them for them in choices if sum(it.amount_minor for it in them) == -gap_minor), None)
         changes = [replace(correction, is_filled=True) for correction in chosen or ()]
         if not surplus_minor:

@@ -177,6 +177,16 @@ def test_a_later_download_fills_a_corrected_gap(parts, expected, unfilled):
     assert (account.upload(*parts), account.unfilled(), account.account.balance_minor) == (expected, unfilled, 115)
 
 
+def test_a_download_fills_several_gaps_beside_a_correction_that_it_cannot_fill():
+    account, later = Account(), [entry("dora", 60, 9), entry("emil", 11, 10), entry("finn", 7, 11)]
+    account.upload(part(0, A, entry("forger", 500)))
+    account.upload(part(20, A6), difference_minor=-500)
+    account.upload(part(70, C8), difference_minor=30)
+    account.upload(part(186, later[-1]), difference_minor=71)
+    assert account.upload(part(20, A6, B7, C8, *later)) == "KNKNNK"
+    assert account.unfilled() == [-500]
+
+
 def test_the_days_of_an_earlier_release_are_paired_or_left_to_staff():
     account = Account(entry("anna", day=4), A, entry("", 30))
     assert account.upload(part(20, A, A, B, C, A6)) == "KDKDN"
