@@ -267,7 +267,7 @@ class Play:
         self._import([true_file._replace(entries=[*true_file.entries, credit], closing_minor=closing_minor)])
         self._check()
         self._begin_next_day()
-        next_file = self._export(self._bank.start_of(self._today - DAY))
+        next_file = self._export(max(self._start, self._bank.start_of(self._today - DAY)))
         assert not self._import([next_file]), "the next true statement does not reveal the forgery"
         self._import([next_file], is_corrected=True)
 
