@@ -8,6 +8,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -68,6 +69,8 @@ DISK_FULL = 16 * 1024**2
 _FORECAST_YEARS_MAX = 5
 _LEFTOVERS = ("*.before-recovery-*", "before-restore-*", "*.migrated", "replaced")
 """The names in state/ of what a recovery, or a restore or a migration of release 2.0, has replaced."""
+_ADVISORY_WARNINGS = (WarningCode.SHORTFALL, WarningCode.BANK_STATEMENT_OVERDUE)
+"""These warnings concern the real money, and not a fault of the cluster."""
 _EDITABLE_CLAIMS = ("preferred_username", "name", "nickname", "upn")
 _FRESH_LOGIN_EFFECTS = {
     "assumed": "the gateway cannot verify that users enter their credentials again before they grant a mandate",
@@ -538,6 +541,8 @@ def _check_deployment(config: ClusterConfig) -> Iterator[CheckResult]:
 
 
 def _check_nodes(nodes: Nodes, advice: str = "run `cluster status` for details") -> Iterator[CheckResult]:
+    advisories = [warning for node in nodes for warning in node.warnings if warning.code in _ADVISORY_WARNINGS]
+    nodes = [replace(node, warnings=[it for it in node.warnings if it not in advisories]) for node in nodes]
     if exit_code(nodes):
         causes = [f"{node.name}: {node.reason}" for node in nodes if node.reason]
         yield CheckResult("nodes", "fail", summarize(nodes), advice)
@@ -545,6 +550,7 @@ def _check_nodes(nodes: Nodes, advice: str = "run `cluster status` for details")
     else:
         yield CheckResult("nodes", "ok", summarize(nodes))
     yield from (CheckResult("nodes", "fail", warning) for warning in list_warnings(nodes))
+    yield from (CheckResult("real money", "warn", warning.text) for warning in advisories)
 
 
 def _check_accounts(

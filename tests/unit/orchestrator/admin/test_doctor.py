@@ -19,6 +19,7 @@ from nodes.audit.unlisted import UnlistedAccount
 from nodes.common.lock import file_lock
 from nodes.security.passwords import hash_password
 from nodes.storage.sqlite.database import configure
+from nodes.telemetry.warning_codes import NodeWarning, WarningCode
 from orchestrator.admin import doctor as checks
 from orchestrator.admin.doctor import run_checks
 from orchestrator.cli.monitoring import doctor
@@ -251,7 +252,23 @@ def test_an_account_name_that_a_bank_chose_cannot_put_a_command_into_the_advice(
     assert (result.detail.isprintable(), "reboot" in result.advice) == (True, False)
 
 
-def test_whatever_fails_the_status_fails_the_doctor(folder, monkeypatch):
+@pytest.mark.parametrize(
+    ("code", "statuses"),
+    [
+        (WarningCode.SHORTFALL, {"warn"}),
+        (WarningCode.BANK_STATEMENT_OVERDUE, {"warn"}),
+        (WarningCode.COMMIT_LOG_BEHIND, {"fail"}),
+    ],
+)
+def test_a_warning_about_the_real_money_is_not_a_failure(folder, monkeypatch, code, statuses):
+    nodes = [node(name, address=address) for name, address in load_config(folder.config).addresses.items()]
+    nodes[0] = node("gateway", address=nodes[0].address, warnings=[NodeWarning(code, "a text")])
+    monkeypatch.setattr(checks, "describe_nodes", lambda _: nodes)
+    monkeypatch.setattr(checks, "find_unlisted_running", lambda _: [])
+    assert {result.status for result in problems(folder)} == statuses
+
+
+def test_a_fault_that_fails_the_status_fails_the_doctor(folder, monkeypatch):
     nodes = [node(name, address=address) for name, address in load_config(folder.config).addresses.items()]
     monkeypatch.setattr(checks, "describe_nodes", lambda _: nodes)
     monkeypatch.setattr(checks, "find_unlisted_running", lambda _: [])
