@@ -44,9 +44,11 @@ def warn_of_transfer(state: int, is_credit: bool) -> str:
     if state == State.REVERSAL:
         return (
             "The real bank has taken back an earlier credit. If the unmatched list has that credit, dismiss both,"
-            " and withdraw nothing. Otherwise, if a member was credited for it, withdraw the amount from the"
-            " member's account, and then dismiss this reversal. If you have sent this money back yourselves,"
-            " dismiss only the reversal, and assign any later transfer of that member that is listed."
+            " and withdraw nothing. Otherwise, if a member was credited for it, look at the member's balance,"
+            " withdraw as much of the amount as is there, and then dismiss this reversal. Ask the member for the"
+            " rest, which stays in the shortfall until it is repaid. Dismiss that repayment as your own money, or"
+            " withdraw it if it has been credited. If you have sent the recalled money back yourselves, dismiss"
+            " only the reversal, and assign any later transfer of that member that is listed."
         )
     return "Credit it only if the reversal belongs to another transfer." if state == State.REVERSED else ""
 

@@ -118,11 +118,6 @@ LINE_COLUMNS = (
 _ITEM_TEXTS = ("account", "name", "note", "actor", "bank_reference", "transaction_id", "transfer_id")
 ITEM_COLUMNS = ("date", "kind", "label", "amount", "currency", *_ITEM_TEXTS)
 
-COUNT_THE_CASH = (
-    "The cash is computed from the records, so only your own count finds cash that is missing, or a cash deposit"
-    " that was forged. A drawer that is not listed should be empty."
-)
-
 
 def line_code(name: str) -> pb.ReconciliationLine.ValueType:
     """Return the code of a key of `LINES`."""
@@ -217,10 +212,44 @@ class Report:
         """A sentence that compares what is held with what is owed."""
         surplus_minor, amount = self.figures.surplus_minor, self._format(abs(self.figures.surplus_minor))
         if not self.figures.first_date and surplus_minor < 0:
+            if self.amounts_minor["other_deposits"]:
+                return (
+                    f"You owe {amount} more than the cash covers. Check each item under"
+                    f' "{LINES["other_deposits"].label}", because one that nobody can explain may be forged.'
+                )
             return f"You owe {amount} more than the cash covers, so that much must be held elsewhere."
         if not surplus_minor:
             return "You hold exactly what you owe."
         return f"You hold {amount} {'less' if surplus_minor < 0 else 'more'} than you owe."
+
+    @property
+    def cash_title(self) -> str:
+        """The heading of the list of the office and the drawers. Only the present can be counted."""
+        return "Cash at the close" if self.figures.window else "Cash to count"
+
+    @property
+    def cash_advice(self) -> str:
+        """Why the cash must be counted, and against which amounts."""
+        return (
+            "The cash is computed from the records, so only your own count finds cash that is missing, or a cash"
+            " deposit that was forged. "
+        ) + (
+            'Compare your count with the period "Now", not with these amounts.'
+            if self.figures.window
+            else "A drawer that is not listed should be empty."
+        )
+
+    @property
+    def cash_warning(self) -> str:
+        """What negative cash in the office means and where to look, or an empty string."""
+        if self.amounts_minor["cash_in_office"] >= 0:
+            return ""
+        cause = "was recorded only after the close" if self.figures.window else "has not been recorded yet"
+        return (
+            "The cash in the office is negative: the records show more cash leaving it than was handed in. Usually"
+            f' a hand-in {cause}, so that cash still counts under "{LINES["cash_in_drawers"].label}", and the'
+            f' total is right. Otherwise, look for a wrong item under "{LINES["cash_in_office"].label}".'
+        )
 
     @property
     def agrees(self) -> bool:
@@ -291,13 +320,21 @@ def _kind_of(item: pb.ReconciliationItem) -> str:
 
 
 def describe_item(item: pb.ReconciliationItem) -> str:
-    """Return what an item is, such as ``Recall of a transfer``."""
-    return ITEM_KINDS[_kind_of(item)]
+    """Return what an item is, such as ``Recall of a transfer``, with the days of a gap or of the hand-ins."""
+    label = ITEM_KINDS[_kind_of(item)]
+    if item.kind == pb.RECONCILIATION_ITEM_KIND_CORRECTION:
+        return f"{label} (download {item.since_date} to {item.date})"
+    if item.kind == pb.RECONCILIATION_ITEM_KIND_DRAWER:
+        last = f"last handed in on {item.since_date}" if item.since_date else "no earlier hand-in"
+        return f"{label} ({last}{f'; handed in after the close on {item.next_date}' if item.next_date else ''})"
+    return label
 
 
 def item_to_json(item: pb.ReconciliationItem) -> dict[str, object]:
     """Return the fields of an item, with its kind as a key of `ITEM_KINDS`."""
-    fields = {name: getattr(item, name) for name in ("date", "amount_minor", *_ITEM_TEXTS)}
+    fields = {
+        name: getattr(item, name) for name in ("date", "since_date", "next_date", "amount_minor", *_ITEM_TEXTS)
+    }
     return {"kind": _kind_of(item)} | fields
 
 

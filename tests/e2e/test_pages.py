@@ -2463,6 +2463,19 @@ def test_the_reconciliation_says_if_its_two_ways_disagree_and_offers_the_other_b
         assert eve.get(f"/reconciliation{path}", HTML, **query).status in (400, 404, 422)
 
 
+def test_the_lines_and_a_lines_items_download_under_different_names(visit):
+    page = visit("eve").get("/reconciliation")
+    lines, items = (it.follow("[href*=export]") for it in (page, page.follow("#members a")))
+    assert lines.headers["content-disposition"] != items.headers["content-disposition"]
+
+
+def test_top_ups_offers_to_upload_a_statement_only_if_a_bank_has_an_iban(cluster, visit):
+    dave, method = visit("dave"), "bank_statements.ListUnmatchedTransfers"
+    assert "/top-ups/statement" not in dave.get("/top-ups").text
+    with cluster.gateway.intercepting(method, edit=lambda listed: listed.accounts.add(bank="HDFC", iban="DE89")):
+        assert "/top-ups/statement" in dave.get("/top-ups").text
+
+
 def test_a_line_of_the_reconciliation_lists_its_items_page_by_page(cluster, visit):
     def lengthen(listed):
         for _ in range(30):

@@ -106,14 +106,28 @@ def assert_prints_on_one_sheet(page):
     assert len(re.findall(rb"/Type /Page\b", pdf)) == 1
 
 
-def test_a_treasurer_finds_a_skipped_day_a_fee_a_recall_a_forged_deposit_and_late_cash(campus, open_page):
-    missing_days, page = play_the_month(campus), open_page(campus, "", "/login")
+def log_in(campus, page):
     Device(page)
     page.goto(campus.link)
     button(page, "Create a passkey").click()
     page.get_by_role("link", name="Log in").click()
     button(page, "Log in with a passkey").click()
     expect(button(page, "Log out")).to_be_visible()
+
+
+def assert_names_the_missing_days_and_the_late_hand_in(page):
+    gap = f"{day(4)} to {day(2)}"
+    correction = re.compile(f"{gap}.*a day is missing.*€20.00", re.DOTALL)
+    expect(open_items(page, "corrections")).to_have_text([correction])
+    page.goto("/top-ups")
+    expect(page.locator(".gap")).to_contain_text(gap)
+    page.goto("/reconciliation?window=1")
+    expect(open_items(page, "cash_in_drawers")).to_contain_text(day(0))
+
+
+def test_a_treasurer_finds_a_skipped_day_a_fee_a_recall_a_forged_deposit_and_late_cash(campus, open_page):
+    missing_days, page = play_the_month(campus), open_page(campus, "", "/login")
+    log_in(campus, page)
     page.goto("/settlement/1")
     page.get_by_role("link", name="Show the reconciliation").click()
 
@@ -122,12 +136,14 @@ def test_a_treasurer_finds_a_skipped_day_a_fee_a_recall_a_forged_deposit_and_lat
     expect(page.locator("#agreement")).to_be_visible()
     expect(page.locator("#coverage")).to_contain_text(day(2))
     expect(page.locator("#count li")).to_have_text(["Office €0.00", "Drawer of Cash Desk €50.00"])
+    expect(page.locator("#negative-cash")).to_have_count(0)
+    expect(page.locator(".signatures")).not_to_contain_text("Cash counted")
     assert_prints_on_one_sheet(page)
     look_at(page, "reconciliation")
     printed = campus.run("books", "1", "-o", "csv").removeprefix("\ufeff")
     assert download(page) == list(csv.DictReader(printed.splitlines()))
 
-    expect(open_items(page, "corrections")).to_have_text([re.compile("a day is missing.*€20.00", re.DOTALL)])
+    assert_names_the_missing_days_and_the_late_hand_in(page)
     go_back(page)
     debits = open_items(page, "other_debits")
     expect(debits.filter(has_text="-€4.90")).to_contain_text("Fee")
@@ -147,12 +163,21 @@ def test_a_treasurer_finds_a_skipped_day_a_fee_a_recall_a_forged_deposit_and_lat
 
     # The missing day fills the gap, and its transfer is credited after the close.
     upload(campus, missing_days, expect=3)
+    page.goto("/top-ups")
+    expect(page.locator(".imported, .gap")).to_have_count(1)
     page.goto("/reconciliation?window=1")
     assert amounts(page, "corrections", "waiting_credits", "explained") == ["€0.00", "€20.00", "-€111.90"]
     page.get_by_label("Period").select_option("Now")
     button(page, "Show").click()
     expect(page.locator("#count li")).to_have_text(["Office €50.00"])
+    expect(page.locator(".signatures")).to_contain_text("Cash counted")
     expect(page.locator("#agreement")).to_be_visible()
     expect(page.locator("#coverage")).to_have_count(0)
     expect(open_items(page, "cash_in_office").filter(has_text="handed in late")).to_contain_text("€50.00")
     assert re.search(r"Shortfall +-€111\.90", campus.run("books"))
+
+    # The office pays out more cash than the records say that it has.
+    campus.run("account", "withdraw", "anna@UNI", "60", "--cash", "--id=payout", "--reason=payout")
+    page.goto("/reconciliation")
+    assert page.locator("#negative-cash").inner_text() in campus.run("books")
+    assert_prints_on_one_sheet(page)

@@ -325,6 +325,7 @@ class RealAccount(google.protobuf.message.Message):
     IMPORTED_THROUGH_FIELD_NUMBER: builtins.int
     BALANCE_MINOR_FIELD_NUMBER: builtins.int
     CURRENCY_FIELD_NUMBER: builtins.int
+    GAPS_FIELD_NUMBER: builtins.int
     bank: builtins.str
     """The bank of the cluster that the account belongs to."""
     iban: builtins.str
@@ -337,6 +338,10 @@ class RealAccount(google.protobuf.message.Message):
     """The balance after the last imported entry, in minor units of `currency`."""
     currency: builtins.str
     """The cluster's currency, as an ISO 4217 code."""
+    @property
+    def gaps(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___StatementGap]:
+        """The days of each correction that no later statement has filled, oldest first."""
+
     def __init__(
         self,
         *,
@@ -346,10 +351,33 @@ class RealAccount(google.protobuf.message.Message):
         imported_through: builtins.str = ...,
         balance_minor: builtins.int = ...,
         currency: builtins.str = ...,
+        gaps: collections.abc.Iterable[Global___StatementGap] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["balance_minor", b"balance_minor", "bank", b"bank", "currency", b"currency", "first_date", b"first_date", "iban", b"iban", "imported_through", b"imported_through"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["balance_minor", b"balance_minor", "bank", b"bank", "currency", b"currency", "first_date", b"first_date", "gaps", b"gaps", "iban", b"iban", "imported_through", b"imported_through"]) -> None: ...
 
 Global___RealAccount: typing_extensions.TypeAlias = RealAccount
+
+@typing.final
+class StatementGap(google.protobuf.message.Message):
+    """The days to download again, because a correction stands in for some of their entries."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    FIRST_DATE_FIELD_NUMBER: builtins.int
+    LAST_DATE_FIELD_NUMBER: builtins.int
+    first_date: builtins.str
+    """The first day, written `YYYY-MM-DD`."""
+    last_date: builtins.str
+    """The last day, written `YYYY-MM-DD`."""
+    def __init__(
+        self,
+        *,
+        first_date: builtins.str = ...,
+        last_date: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["first_date", b"first_date", "last_date", b"last_date"]) -> None: ...
+
+Global___StatementGap: typing_extensions.TypeAlias = StatementGap
 
 @typing.final
 class BankStatementEntry(google.protobuf.message.Message):

@@ -349,6 +349,8 @@ class ReconciliationItem(google.protobuf.message.Message):
     TRANSFER_ID_FIELD_NUMBER: builtins.int
     ACTOR_FIELD_NUMBER: builtins.int
     BANK_REFERENCE_FIELD_NUMBER: builtins.int
+    SINCE_DATE_FIELD_NUMBER: builtins.int
+    NEXT_DATE_FIELD_NUMBER: builtins.int
     kind: Global___ReconciliationItemKind.ValueType
     """What the item is."""
     date: builtins.str
@@ -373,6 +375,12 @@ class ReconciliationItem(google.protobuf.message.Message):
     """The person who ordered a deposit, a withdrawal or a correction."""
     bank_reference: builtins.str
     """The real bank's own reference for an entry, if it has one."""
+    since_date: builtins.str
+    """For a correction, the first of the days up to `date` that must be downloaded to fill it. For a drawer, the day
+    of the cashier's last hand-in within the reconciliation, if there is one. It is written `YYYY-MM-DD`.
+    """
+    next_date: builtins.str
+    """For a drawer of a closed window, the day of the cashier's first hand-in after the close, if there is one."""
     def __init__(
         self,
         *,
@@ -386,8 +394,10 @@ class ReconciliationItem(google.protobuf.message.Message):
         transfer_id: builtins.str = ...,
         actor: builtins.str = ...,
         bank_reference: builtins.str = ...,
+        since_date: builtins.str = ...,
+        next_date: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "actor", b"actor", "amount_minor", b"amount_minor", "bank_reference", b"bank_reference", "date", b"date", "kind", b"kind", "name", b"name", "note", b"note", "transaction_id", b"transaction_id", "transfer_id", b"transfer_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "actor", b"actor", "amount_minor", b"amount_minor", "bank_reference", b"bank_reference", "date", b"date", "kind", b"kind", "name", b"name", "next_date", b"next_date", "note", b"note", "since_date", b"since_date", "transaction_id", b"transaction_id", "transfer_id", b"transfer_id"]) -> None: ...
 
 Global___ReconciliationItem: typing_extensions.TypeAlias = ReconciliationItem
 

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from interbank.money import format_money
 from interbank.v1 import reconciliation_pb2 as pb
-from nodes.presentation.reconciliation import COUNT_THE_CASH, Report, describe_item
+from nodes.presentation.reconciliation import Report, describe_item
 from orchestrator.output.console import render_long_table, render_table
 
 
@@ -23,13 +23,13 @@ def describe_report(report: Report, drawers: Sequence[pb.ReconciliationItem], *,
         add(f"  {part.total_label}", part.total_minor)
         if part.section == "held":
             add(report.surplus_label, figures.surplus_minor)
-    add("Cash to count")
+    add(report.cash_title)
     add("  Office", report.amounts_minor["cash_in_office"])
     for drawer in drawers:
         add(f"  {drawer.name or 'Drawer'}", drawer.amount_minor, drawer.account)
     title = f"Reconciliation of {figures.bank}: {report.period}, up to {figures.last_date}"
-    conclusion = [report.verdict, *([report.check] if report.agrees else []), COUNT_THE_CASH]
-    return [title, report.coverage, "", *render_table(rows), "", *conclusion]
+    conclusion = [report.verdict, report.check if report.agrees else "", report.cash_warning, report.cash_advice]
+    return [title, report.coverage, "", *render_table(rows), "", *filter(None, conclusion)]
 
 
 def describe_items(pages: Iterable[pb.ListReconciliationItemsResponse], *, wide: bool = False) -> Iterator[str]:

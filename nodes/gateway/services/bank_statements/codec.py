@@ -1,6 +1,7 @@
 """Validates bank statements, which were parsed outside the gateway, and converts their entries."""
 
 import re
+from collections.abc import Iterable
 from datetime import date
 from itertools import islice
 
@@ -11,7 +12,7 @@ from interbank.names import USER_NAME_RULE, is_user_name
 from interbank.sanitize import escape_unprintable, quote
 from interbank.v1 import bank_statement_pb2 as pb
 from nodes.core.closed_loop.bank_transfers import BankTransfer, StatementEntry
-from nodes.core.closed_loop.real_account import RealAccount
+from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.statements import CorrectionOrder, Part, Statement
 from nodes.core.closed_loop.top_up import find_references
 from nodes.core.users.registry import RegistryChange
@@ -140,10 +141,15 @@ def entry_to_proto(entry: StatementEntry, account: str) -> pb.BankStatementEntry
     return pb.BankStatementEntry(**fields, account=account)
 
 
-def account_to_proto(bank: str, iban: str, currency: str, account: RealAccount | None) -> pb.RealAccount:
+def account_to_proto(
+    bank: str, iban: str, currency: str, account: RealAccount | None, corrections: Iterable[Correction]
+) -> pb.RealAccount:
     """Return the message of a bank's real account, which is None before its first import."""
     message = pb.RealAccount(bank=bank, iban=iban, currency=currency)
     if account:
         message.first_date, message.imported_through = account.first_date, account.imported_through
         message.balance_minor = account.balance_minor
+    for correction in corrections:
+        if correction.amount_minor and not correction.is_filled:
+            message.gaps.add(first_date=correction.since_date, last_date=correction.booking_date)
     return message

@@ -458,9 +458,12 @@ async def list_accounts(state: ReadState) -> list[pb.RealAccount]:
     """Return the real account of each bank that has an IBAN."""
     if not (settings := await state.store.registry.newest_banks()):
         return []
-    accounts = {account.iban: account for account in await state.store.tables.real_accounts.read_rows()}
+    reader = state.store.tables.real_accounts
+    accounts = {account.iban: account for account in await reader.read_rows()}
     return [
-        account_to_proto(bank.name, bank.iban, settings.currency, accounts.get(bank.iban))
+        account_to_proto(
+            bank.name, bank.iban, settings.currency, accounts.get(bank.iban), await reader.corrections(bank.iban)
+        )
         for bank in settings.banks or ()
         if bank.iban
     ]

@@ -66,17 +66,23 @@ async def _read_records(user: User, bank: str, state: ReadState) -> pb.Drawer:
     store, until = state.store, state.last_sequence
     drawer = pb.Drawer(account=f"{user.name}@{bank}", is_resizable=bank == float_bank(user))
     drawer.float_minor = await load_float_minor(store, user, bank, until)
-    provision = await find_provision(store, user.name, bank, until)
-    newest_first = range(until, provision.sequence if provision else 0, -1)
-    async for decision in find_committed(store, terms.by_user(user.name, bank), FUNDING, newest_first):
-        transaction = decision.transaction
-        is_own = user.name in (transaction.payer, transaction.payee) and transaction.payer_bank == bank
-        if is_own and int.from_bytes(transaction.payment_id[-4:]) != _RESIZING_MARK:
-            drawer.last_hand_in.transaction_id = format_transaction_id(*transaction.key)
-            drawer.last_hand_in.amount_minor = _signed_minor(transaction)
-            drawer.last_hand_in.recorded_at.FromMicroseconds(decision.decided_at_us)
-            break
+    if decision := await find_hand_in(user.name, bank, range(until, 0, -1), state):
+        drawer.last_hand_in.transaction_id = format_transaction_id(*decision.transaction.key)
+        drawer.last_hand_in.amount_minor = _signed_minor(decision.transaction)
+        drawer.last_hand_in.recorded_at.FromMicroseconds(decision.decided_at_us)
     return drawer
+
+
+async def find_hand_in(name: str, bank: str, sequences: range, state: ReadState) -> Decision | None:
+    """Return a cashier's first hand-in in the order of ``sequences``, if there is one."""
+    provision = await find_provision(state.store, name, bank, state.last_sequence)
+    async for decision in find_committed(state.store, terms.by_user(name, bank), FUNDING, sequences):
+        transaction = decision.transaction
+        is_own = name in (transaction.payer, transaction.payee) and transaction.payer_bank == bank
+        follows_provision = not provision or decision.sequence > provision.sequence
+        if is_own and follows_provision and int.from_bytes(transaction.payment_id[-4:]) != _RESIZING_MARK:
+            return decision
+    return None
 
 
 def _signed_minor(transaction: Transaction) -> int:

@@ -25,6 +25,7 @@ from nodes.core.models import Decision
 from nodes.gateway.batch import ReadState
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.bulk_funding.attempts import load_outcomes
+from nodes.gateway.services.cash.drawers import find_hand_in
 from nodes.gateway.services.reconciliation.books import Books, local_day
 from nodes.gateway.services.settlement.accounts import page_closing_balances
 from nodes.rpc.scans import start_scan
@@ -104,6 +105,8 @@ async def _merge_sources(
         cursor = replace(cursor, **found.progress)
         if found.recall:
             await books.engine.read(partial(_name_recalled_deposit, found.recall, found.item))
+        if found.item.kind == pb.RECONCILIATION_ITEM_KIND_DRAWER:
+            await books.engine.read(partial(_date_hand_ins, books, found.item))
     return [found.item for found in page], cursor if sum(map(len, sources)) > len(page) else None
 
 
@@ -247,6 +250,16 @@ async def _list_others(books: Books, line: Line, initial_minor: Mapping[str, int
     return items + [_of_account(books, kind, user, amount) for user, amount in amounts_minor.items() if amount]
 
 
+async def _date_hand_ins(books: Books, drawer: pb.ReconciliationItem, state: ReadState) -> None:
+    """Add the days of the cashier's hand-ins on either side of the cut."""
+    cut, name = books.cut, drawer.account.partition("@")[0]
+    if last := await find_hand_in(name, cut.bank, range(cut.window.until, 0, -1), state):
+        drawer.since_date = local_day(last.decided_at_us, cut.time_zone).isoformat()
+    later = range(cut.window.until + 1, state.last_sequence + 1)
+    if cut.window.closed_at_us and (following := await find_hand_in(name, cut.bank, later, state)):
+        drawer.next_date = local_day(following.decided_at_us, cut.time_zone).isoformat()
+
+
 def _describe_figures(
     books: Books, initial_minor: Mapping[str, int]
 ) -> Iterator[tuple[Signs, pb.ReconciliationItem]]:
@@ -257,6 +270,7 @@ def _describe_figures(
             item(
                 kind=pb.RECONCILIATION_ITEM_KIND_CORRECTION,
                 date=correction.booking_date,
+                since_date=correction.since_date,
                 amount_minor=correction.amount_minor,
                 note=correction.reason,
                 actor=correction.actor,

@@ -93,7 +93,7 @@ async def show_reconciliation(
     listed = await session.call(console, lambda gateway: gateway.settlement.ListWindows, query)
     closed = [window for window in listed.windows if window.HasField("closed_at") and not window.is_recovered]
     periods = {window.number if window else 0: words.name_period(window, zone) for window in (None, *closed)}
-    context = {"choice": choice, "periods": periods, "banks": console.config.banks, "words": words}
+    context: dict[str, object] = {"choice": choice, "periods": periods, "banks": console.config.banks}
     try:
         report = await _read_report(console, session, choice)
         pages = _read_items(console, session, choice, "cash_in_drawers")

@@ -28,7 +28,20 @@ def test_every_line_and_every_kind_of_item_has_a_label():
     for section, codes in (("owed", OWED), ("held", HELD)):
         assert [line_code(name) for name, line in LINES.items() if line.section == section] == [*codes]
     kinds = pb.ReconciliationItemKind.values()[1:]
-    assert [describe_item(pb.ReconciliationItem(kind=kind)) for kind in kinds] == [*ITEM_KINDS.values()]
+    labels = [describe_item(pb.ReconciliationItem(kind=kind)).partition(" (")[0] for kind in kinds]
+    assert labels == [*ITEM_KINDS.values()]
+
+
+@pytest.mark.parametrize("window", [0, 1])
+def test_only_negative_cash_in_the_office_is_explained(window):
+    assert LINES["cash_in_drawers"].label in report({"cash_in_office": -1}, window=window).cash_warning
+    assert not report({"cash_in_drawers": -1}, window=window).cash_warning
+
+
+def test_without_a_statement_the_verdict_leads_to_the_deposits_that_no_cash_covers():
+    label = LINES["other_deposits"].label
+    assert label in report({"other_deposits": -5}, surplus_minor=-5).verdict
+    assert label not in report({"other_banks": -5}, surplus_minor=-5).verdict
 
 
 @pytest.mark.parametrize(

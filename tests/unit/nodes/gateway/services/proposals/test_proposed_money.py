@@ -274,6 +274,7 @@ async def test_the_approver_reads_the_largest_sum_of_a_statement_and_the_warning
     [listed] = (await desk.call(desk.dave, "ListUnmatchedTransfers")).transfers
     [warning] = warnings_of(await desk.propose("ResolveTransfer", id=listed.id, reason="why"))
     assert warning == cautions.warn_of_transfer(listed.state, is_credit=False)
+    assert "shortfall" in warning  # The member may have spent the money.
 
 
 # -- finishing ------------------------------------------------------------------

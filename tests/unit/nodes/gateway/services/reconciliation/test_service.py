@@ -259,6 +259,19 @@ async def test_the_items_name_the_fee_the_recall_the_correction_the_forgery_and_
     assert hand_ins == [(day(1), 100, "Desk"), (day(-1), 500, "Desk")]
 
 
+async def test_a_drawer_names_the_hand_ins_on_either_side_of_the_close(office):
+    async def dates(window):
+        return [(it.since_date, it.next_date) for it in await office.items(Line.CASH_IN_DRAWERS, window)]
+
+    await office.pay("desk", "bob", 120)
+    assert await dates(0) == [("", "")]  # The float is not a hand-in.
+    for office.today in range(4):
+        await office.deposit("desk", 10)
+        if office.today == 1:
+            await office.close()
+    assert (await dates(1), await dates(0)) == ([(day(1), day(2))], [(day(3), "")])
+
+
 async def test_a_credit_is_in_the_month_of_its_booking_and_its_deposit_in_that_of_the_ledger(office):
     await office.start_account(2000, earlier_cash_minor=30)
     await office.credit(await office.book(20, on=1), "alice")
