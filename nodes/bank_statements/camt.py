@@ -18,6 +18,7 @@ from interbank.money import normalize_currency, parse_amount
 from interbank.sanitize import quote
 from interbank.spreadsheets import EncodingError, choose_encoding
 from interbank.v1.bank_statement_pb2 import BankStatementEntry
+from nodes.core.closed_loop.bank_transfers import ENTRIES_MAX
 
 FILE_BYTES_MAX = 20_000_000
 """A statement of 2,000 entries has up to 6 MB."""
@@ -79,8 +80,8 @@ class Part(NamedTuple):
     """The bank's sequence number and the time of creation, by which the parts of one day are sorted."""
 
 
-def read_file(name: str, data: bytes) -> list[Part]:
-    """Return the statements or reports of a file, in the file's order.
+def read_file(name: str, data: bytes, entries_left: int) -> list[Part]:
+    """Return the statements or reports of a file, in the file's order, with at most ``entries_left`` entries.
 
     Raises `ValueError` with a message for the person who chose the file.
     """
@@ -98,8 +99,12 @@ def read_file(name: str, data: bytes) -> list[Part]:
             for position, entry in enumerate(element.iterfind("Ntry"), 1):
                 place = f"entry {position} of statement {number}"
                 entries += _read_transfers(entry)
+                if len(entries) > entries_left:
+                    break
         except ValueError as error:
             raise ValueError(f"in {place}, {error}; {_ADVICE}") from None
+        if (entries_left := entries_left - len(entries)) < 0:
+            raise ValueError(f"there are more than {ENTRIES_MAX:,} entries in all; import fewer days at a time")
         page = _text(element, "StmtPgntn/PgNb", "RptPgntn/PgNb") or message_page
         parts.append(
             Part(

@@ -8,6 +8,7 @@ from interbank.sanitize import quote
 from interbank.v1.bank_statement_pb2 import BankStatement, BankStatementEntry
 from nodes.bank_statements.archives import File, unpack
 from nodes.bank_statements.camt import PARTS_MAX, Part, read_file
+from nodes.core.closed_loop.bank_transfers import ENTRIES_MAX
 
 
 def read_upload(files: Iterable[File]) -> BankStatement:
@@ -33,15 +34,16 @@ def read_upload(files: Iterable[File]) -> BankStatement:
 
 def _read_parts(files: Iterable[File]) -> list[Part]:
     """Return the distinct statements of the ``files``."""
-    parts, count = dict[object, Part](), 0
+    parts, count, entry_count = dict[object, Part](), 0, 0
     for name, content in unpack(files):
         try:
-            found = read_file(name, content)
+            found = read_file(name, content, ENTRIES_MAX - entry_count)
         except ValueError as error:
             raise ValueError(f"{name}: {error}") from None
         if (count := count + len(found)) > PARTS_MAX:
             raise ValueError(f"{name}: there are more than {PARTS_MAX:,} statements; import fewer days at a time")
         for part in found:
+            entry_count += len(part.entries)
             if (first := next(iter(parts.values()), part)).account != part.account:
                 raise ValueError(
                     f"the upload contains several accounts, {quote(first.account)} in {first.name} and"
@@ -91,17 +93,18 @@ def _sort(parts: list[Part]) -> list[Part]:
 
 def _join_interim(parts: list[Part]) -> list[Part]:
     """Join the parts that meet at an interim balance, so that equal entries on both sides of it both count."""
-    joined = parts[:1]
+    joined, outlines = parts[:1], set(map(_outline, parts[0].entries))
     for part in parts[1:]:
-        last = joined[-1]
+        last, own = joined[-1], set(map(_outline, part.entries))
         # If the parts overlapped, their common entries would add up to zero, and thus go in both directions.
-        common = set(map(_outline, last.entries)) & set(map(_outline, part.entries))
-        may_overlap = len({is_credit for *_, is_credit in common}) > 1
+        may_overlap = len({is_credit for *_, is_credit in outlines & own}) > 1
         is_interim = last.closing and last.closing.is_interim and part.opening and part.opening.is_interim
         if is_interim and _continues(last, part) and not may_overlap:
             joined[-1] = _join(last, part)
+            outlines |= own
         else:
             joined.append(part)
+            outlines = own
     return joined
 
 

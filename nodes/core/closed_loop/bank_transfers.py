@@ -18,6 +18,9 @@ from msgspec.structs import replace
 from nodes.core.closed_loop.batches import PASSING_REASONS, account_of
 from nodes.core.models import Decision, Record
 
+ENTRIES_MAX = 5000
+"""The most entries in one upload."""
+
 _NO_BANK_REFERENCE = "notprovided", "nonref"
 
 

@@ -1,6 +1,7 @@
 """Validates bank statements, which were parsed outside the gateway, and converts their entries."""
 
 import re
+from collections import Counter
 from collections.abc import Iterable
 from datetime import date
 from itertools import islice
@@ -11,7 +12,7 @@ from interbank.money import AMOUNT_MAX, EXPONENTS
 from interbank.names import USER_NAME_RULE, is_user_name
 from interbank.sanitize import escape_unprintable, quote
 from interbank.v1 import bank_statement_pb2 as pb
-from nodes.core.closed_loop.bank_transfers import BankTransfer, StatementEntry
+from nodes.core.closed_loop.bank_transfers import ENTRIES_MAX, BankTransfer, StatementEntry
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.statements import CorrectionOrder, Part, Statement
 from nodes.core.closed_loop.top_up import find_references
@@ -19,8 +20,9 @@ from nodes.core.users.registry import RegistryChange
 from nodes.gateway.fields import check_field, parse_reason
 from nodes.rpc.errors import InvalidArgument
 
-ENTRIES_MAX = 5000
 _PARTS_MAX = 1000
+_PARTS_PER_DAY_MAX = 100
+"""Each part is compared with all recorded entries of its days."""
 _TOTAL_MAX = 2**60
 """The limit on all amounts of an upload together, which keeps every sum within 64 bits."""
 _BANK_REFERENCE_MAX = 70
@@ -63,6 +65,9 @@ def parse_statement(message: pb.BankStatement, settings: RegistryChange | None, 
         _parse_part(part, [*islice(rest, part.entry_count)], settings.currency, f"statement.parts[{index}]")
         for index, part in enumerate(message.parts)
     ]
+    days = Counter(day for part in parts for day in {*part.days, *(it.booking_date for it in part.entries)} if day)
+    is_few = max(days.values(), default=0) <= _PARTS_PER_DAY_MAX
+    check_field("statement.parts", is_few, f"must be at most {_PARTS_PER_DAY_MAX} for one day: choose fewer files")
     return Statement(iban, banks[0], settings.currency, parts)
 
 
