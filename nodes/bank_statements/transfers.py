@@ -25,7 +25,7 @@ _STATES = {
     State.CREDITED: "Credited",
     State.UNMATCHED: "No member found",
     State.DECLINED: "Declined",
-    State.POSSIBLE_DUPLICATE: "Possible duplicate, for which the balances do not vouch",
+    State.POSSIBLE_DUPLICATE: "The balance does not vouch for it",
     State.DISMISSED: "Dismissed",
     State.DEBIT: "Debit",
     State.REVERSAL: "Reversal",
@@ -99,20 +99,31 @@ def request_import(
 def fingerprint(statement: BankStatement) -> str:
     """Return 80 bits of a hash by which two people can tell that they have downloaded the same days.
 
-    The hash covers the booked credits and debits, and the balances before and after them. It does not depend on
-    how the days are split into files, because an entry in which parts overlap counts once. Totals are not enough,
-    because a forger can keep them and replace the members' references.
+    The hash covers the booked credits and debits, the balances and the last day. It does not depend on how the
+    days are split into files, because an entry in which parts overlap counts once. Totals are not enough, because
+    a forger can keep them and replace the members' references.
     """
-    entries, counts = iter(statement.entries), Counter[str]()
-    # The last count covers any entries that belong to no part.
-    for count in (*(part.entry_count for part in statement.parts), None):
-        counts |= Counter(_identify(entry) for entry in islice(entries, count) if entry.is_booked)
-    balances: list[int | None] = [None, None]
-    if statement.parts and (first := statement.parts[0]).HasField("opening_balance_minor"):
-        balances[0] = first.opening_balance_minor
+    entries, counts, totals_minor = iter(statement.entries), Counter[str](), Counter[str]()
+    # A part that adds entries implies a balance before the whole upload. True parts all imply the same one.
+    starts = set[tuple[str, int]]()
+    # The last part covers any entries that belong to no other.
+    for part in (*statement.parts, StatementPart(entry_count=len(statement.entries))):
+        seen, is_news = Counter[str](), False
+        for entry in (entry for entry in islice(entries, part.entry_count) if entry.is_booked):
+            seen[key := _identify(entry)] += 1
+            if seen[key] > counts[key]:
+                counts[key], is_news = seen[key], True
+                totals_minor[entry.currency] += entry.amount_minor if entry.is_credit else -entry.amount_minor
+        if is_news and part.HasField("closing_balance_minor"):
+            starts.add((part.currency, part.closing_balance_minor - totals_minor[part.currency]))
+    balances: list[object] = [sorted(starts)]
     if last := closing_part(statement):
-        balances[1] = last.closing_balance_minor
-    content = json.dumps([statement.iban, balances, sorted(counts.items())])
+        # Only a part with a closing balance can start the account.
+        first = next(part for part in statement.parts if part.HasField("closing_balance_minor"))
+        opening_minor = first.opening_balance_minor if first.HasField("opening_balance_minor") else None
+        balances += first.currency, opening_minor, last.closing_balance_minor
+    last_date = max((max(part.opening_date, part.closing_date) for part in statement.parts), default="")
+    content = json.dumps([statement.iban, last_date, balances, sorted(counts.items())])
     return sha256(content.encode()).digest()[:10].hex(" ", 2).upper()
 
 

@@ -7,6 +7,7 @@ from itertools import permutations
 
 import pytest
 
+from interbank.v1.bank_statement_pb2 import StatementPart
 from nodes.bank_statements.camt import FILE_BYTES_MAX, PARTS_MAX
 from nodes.bank_statements.transfers import describe_state, fingerprint, parse_difference
 from nodes.bank_statements.upload import read_upload
@@ -97,8 +98,17 @@ def test_a_changed_debit_or_balance_changes_the_fingerprint():
         file_of(ANNA, ANNA, FEE, BEN, opening="10", closing="55"),
         file_of(ANNA, FEE, BEN, opening="11", closing="55"),
         file_of(ANNA, FEE, BEN, opening="10", closing="56"),
+        file_of(ANNA, FEE, BEN, opening="10", last="2026-03-09"),
     ]
     assert len({fingerprint(read(file)) for file in files}) == len(files)
+
+
+@pytest.mark.parametrize("first", [{}, {"closing_balance_minor": 1000}])
+def test_empty_parts_with_the_true_balances_do_not_hide_false_ones_from_the_fingerprint(first):
+    forged = read(file_of(ANNA, FEE, BEN, opening="9010"))
+    forged.parts.insert(0, StatementPart(currency="EUR", opening_balance_minor=1000, opening_date=MON, **first))
+    forged.parts.add(currency="EUR", closing_balance_minor=5500, closing_date=WED)
+    assert fingerprint(forged) != fingerprint(read(WEEK))
 
 
 def patched(archive: bytes, offset: int, layout: str, value: int) -> bytes:
@@ -126,6 +136,7 @@ REFUSED = {
     "a false size": (lambda: patched(huge(), 24, "<I", len(MONDAY)), "file1/big.xml: .*damaged"),
     "large together": (lambda: zip_of({str(n): MONDAY.ljust(9_000_000) for n in range(9)}), "file1/5: .*together"),
     "many statements": (lambda: zip_of({str(n): MONDAY for n in range(PARTS_MAX)}), "file1/999: .*more than"),
+    "many entries": (lambda: zip_of({str(n): file_of(*[ANNA] * 2000) for n in range(9)}), "file1/2: .*entries"),
     "many members": (lambda: zip_of({f"{n}/": b"" for n in range(4 * PARTS_MAX)}), "file1: .*too many"),
     "a hostile name": (lambda: zip_of({"a" * 5000 + "\x1b[2J": b""}), r"^\.\.\.a{80,99}\\x1b\[2J: "),
 }
