@@ -35,7 +35,7 @@ def warn_of_shortfall(available_minor: int, refundable_minor: int, currency: str
 def warn_of_transfer(state: int, is_credit: bool) -> str:
     """Return what to check before resolving a bank transfer in this `State`, which may be nothing."""
     if state == State.POSSIBLE_DUPLICATE:
-        return "Look in your online banking, and credit it only if the money has really arrived twice."
+        return "Credit it only if your online banking shows this amount, and it was not credited earlier."
     if state == State.REVERSAL and is_credit:
         return (
             "The real bank has returned money that you had sent, such as a payout. Send it again, or deposit it"

@@ -267,8 +267,8 @@ def test_the_command_imports_a_statement_that_does_not_add_up_only_with_its_diff
     campus.run(*command, "--correct", "4.90", "--reason", "a fee", expect=1)
     assert not gains(campus, before)
     for _ in range(2):
-        campus.run(*command, "--correct", "-4.90", "--reason", "a fee", "--earlier-cash", "7")
-    assert gains(campus, before) == {"m10": 1000}
+        campus.run(*command, "--correct", "-4.90", "--reason", "a fee", "--earlier-cash", "7", expect=3)
+    assert not gains(campus, before), "the balance does not vouch for the top-up"
     assert RealBank(campus).opening == bank.opening + Decimal("5.10")
 
 

@@ -7,16 +7,20 @@ amount and member's reference, and is otherwise *new*. Each part of an upload ge
     was imported with a correction before                             a repeat, which changes nothing
     has entries that do not lead from its opening to its closing      refused: DOES_NOT_ADD_UP
     opens with the recorded balance, yet repeats the last day         refused: MAY_REPEAT_ENTRY
-    has the new entries that a correction stands for                  imported, and the correction is filled
+    has the new entries that a correction stands for, or some         imported, and the correction shrinks
     has no new entry and no new day                                   old, and changes nothing
     lacks a balance that the next row needs                           refused: NO_BALANCE
+    would start the account after release 3.1's last day              refused: DOES_NOT_CONTINUE
     has new entries that lead to its closing balance                  imported
     is anything else                                                  refused: DOES_NOT_CONTINUE
 
 The first import starts the account, and entries from before that start are ignored. A correction gets a refused
-part imported, by adding the difference to the balance. Where the balance does not vouch for a new credit, the
-credit is a *possible duplicate*, which only staff can deposit. That applies to the known days of a corrected part,
-and to the days that release 3.1 has recorded.
+part imported, by adding the difference to the balance. No upload makes a correction grow or change its sign.
+
+A new credit for which the balance does not vouch is a *possible duplicate*, which only staff can deposit. That
+applies to the days that release 3.1 has recorded, and to the known days of a corrected part. If a corrected part
+claims more money than its closing balance shows, it also applies to the credits that could explain the excess:
+those that equal an entry of the previous week, or all of them unless the part is seen to add up.
 """
 
 from collections import defaultdict
@@ -43,6 +47,8 @@ from nodes.core.models import Record
 
 DAYS_AHEAD_MAX = 5
 """A bank may book on its next working day, which can follow a long weekend."""
+DAYS_MOVED_MAX = 7
+"""The most days by which another export is expected to postpone an entry."""
 _COMBINED_MAX = 10
 """Every combination of this many open corrections is tried when a statement may fill some of them."""
 
@@ -83,7 +89,11 @@ class Statement(Record, frozen=True):
 
 
 class Recorded(NamedTuple):
-    """What is recorded about an account. ``transfers`` must include all entries from the upload's first day on."""
+    """What is recorded about an account.
+
+    ``transfers`` must include all entries from the upload's first day on and, for a corrected import, those of the
+    `DAYS_MOVED_MAX` days before it.
+    """
 
     account: RealAccount | None = None
     transfers: Collection[BankTransfer] = ()
@@ -134,13 +144,29 @@ class Plan(NamedTuple):
     """The faults of the parts, which a correction overrides."""
     refusal: Refusal | None
 
+    @property
+    def replaced(self) -> list[Correction]:
+        """The recorded corrections that the import fills, wholly or in part."""
+        derived_ids = {digest(it.id) for it in self.corrections}
+        return [it for it in self.corrections if it.is_filled and it.id not in derived_ids]
+
+    @property
+    def remainders(self) -> list[Correction]:
+        """What remains of the `replaced` corrections."""
+        derived_ids = {digest(it.id) for it in self.corrections}
+        return [it for it in self.corrections if not it.is_filled and it.id in derived_ids]
+
 
 def plan_import(
     statement: Statement, recorded: Recorded, today: str, order: CorrectionOrder | None = None
 ) -> Plan:
     """Apply the module's table to one part after another. Store all of the result, or none of it."""
-    books = _Books(statement, recorded, today, order or CorrectionOrder(0, ""))
-    found = [transfer for part in statement.parts for transfer in books.add(part)]
+    # The daily files of a gap may overshoot its correction on the way, if together they fill it exactly.
+    for may_overshoot in True, False:
+        books = _Books(statement, recorded, today, order or CorrectionOrder(0, ""), may_overshoot=may_overshoot)
+        found = [transfer for part in statement.parts for transfer in books.add(part)]
+        if not books.overshot_dates & {it.booking_date for it in books.open_corrections()}:
+            break
     transfers, seen = list[BankTransfer | State](), set[str]()
     for transfer in found:
         if isinstance(transfer, State):
@@ -174,7 +200,10 @@ class _Verdict(NamedTuple):
 class _Books:
     """An account's records, which change as the parts of an upload are added."""
 
-    def __init__(self, statement: Statement, recorded: Recorded, today: str, order: CorrectionOrder) -> None:
+    def __init__(
+        self, statement: Statement, recorded: Recorded, today: str, order: CorrectionOrder, *, may_overshoot: bool
+    ) -> None:
+        self.may_overshoot, self.overshot_dates = may_overshoot, set[str]()
         self.statement, self.today, self.order = statement, today, order
         self.account, self.last_legacy_date = recorded.account, recorded.last_legacy_date
         self.before = recorded.account
@@ -207,9 +236,10 @@ class _Books:
         booked = iter(results)
         return [next(booked) if entry.is_booked else State.PENDING for entry in part.entries]
 
-    def find_absent(self, part: Part, present: Collection[str]) -> list[BankTransfer]:
-        """Return the recorded entries of a part's days whose IDs are not ``present``."""
+    def find_absent(self, part: Part, present: Collection[str], days_before: int = 0) -> list[BankTransfer]:
+        """Return the recorded entries of a part's days, and of ``days_before``, whose IDs are not ``present``."""
         first, last = part.days
+        first = first and add_days(first, -days_before)
         return [
             transfer
             for day in sorted(day for day in self.days if first <= day <= last)
@@ -240,7 +270,7 @@ class _Books:
         later = [
             it.signed_minor for day in self.days if day > last for it in self.days[day].values() if it.is_counted
         ]
-        later += [it.amount_minor for it in self._open_corrections() if it.booking_date > last]
+        later += [it.amount_minor for it in self.open_corrections() if it.booking_date > last]
         closing_minor = part.closing_minor
         if closing_minor is None and part.opening_minor is not None:
             closing_minor = part.opening_minor + _total(entries)
@@ -263,7 +293,7 @@ class _Books:
             return _Verdict(entries, start, filled=filled)
         if part.closing_minor is None or (part.opening_minor is None and not self.account):
             return verdict._replace(fault=RefusalCode.NO_BALANCE)
-        if gap_minor or verdict.difference_minor:
+        if self._skips_legacy(part) or gap_minor or verdict.difference_minor:
             return verdict._replace(fault=RefusalCode.DOES_NOT_CONTINUE)
         return verdict
 
@@ -274,7 +304,7 @@ class _Books:
         A later correction must absorb ``surplus_minor``, by which the part would change the later balances.
         """
         first, last = part.days
-        within = [it for it in self._open_corrections() if first <= it.booking_date <= last]
+        within = [it for it in self.open_corrections() if first <= it.booking_date <= last]
         # A correction that no download can fill, such as that of a forgery, must not block the others.
         newest = within[-_COMBINED_MAX:]
         groups = (group for size in range(2, len(newest) + 1) for group in combinations(newest, size))
@@ -283,18 +313,22 @@ class _Books:
         changes = [replace(correction, is_filled=True) for correction in chosen or ()]
         if not surplus_minor:
             return changes
-        later = next((it for it in self._open_corrections() if it.since_date <= last < it.booking_date), None)
+        later = next((it for it in self.open_corrections() if it.since_date <= last < it.booking_date), None)
         if chosen is None or later is None:
             return []
         rest = replace(later, id=digest(later.id), amount_minor=later.amount_minor - surplus_minor)
-        # Only a day that is still missing can explain why a part has more than the correction stands for.
-        if not 0 < surplus_minor / later.amount_minor <= 1 and add_days(last, 1) == later.booking_date:
-            return []
+        if not min(0, later.amount_minor) <= surplus_minor <= max(0, later.amount_minor):
+            if not self.may_overshoot:
+                return []
+            self.overshot_dates.add(later.booking_date)
         return [*changes, replace(later, is_filled=True), *([rest] if rest.amount_minor else [])]
 
-    def _open_corrections(self) -> list[Correction]:
+    def open_corrections(self) -> list[Correction]:
         found = (it for it in self.corrections.values() if it.amount_minor and not it.is_filled)
         return sorted(found, key=lambda correction: correction.booking_date)
+
+    def _skips_legacy(self, part: Part) -> bool:
+        return not self.account and "" < self.last_legacy_date < part.days[0]
 
     def _account_for(self, part: Part) -> RealAccount:
         """Return the account, or else the one that ``part`` would start."""
@@ -305,7 +339,8 @@ class _Books:
             own = [it for it in part.entries if it.is_booked and it.currency == self.statement.currency]
             opening_minor = part.closing_minor - sum(it.amount_minor * (1 if it.is_credit else -1) for it in own)
         iban, bank = self.statement.iban, self.statement.bank
-        return RealAccount(iban, bank, part.days[0], opening_minor or 0, "", opening_minor or 0)
+        first = part.days[0] if part.entries else min(part.days[0], self.today)
+        return RealAccount(iban, bank, first, opening_minor or 0, "", opening_minor or 0)
 
     def _pair(self, stated: list[BankTransfer], *, is_loose: bool = False) -> list[BankTransfer]:
         dates = sorted({transfer.booking_date for transfer in stated})
@@ -314,10 +349,13 @@ class _Books:
     # -- carrying out a verdict ---------------------------------------------------
 
     def _record(self, part: Part, verdict: _Verdict, *, is_counted: bool) -> list[BankTransfer | State]:
-        absent = self.find_absent(part, {transfer.id for transfer in verdict.entries})
+        excess_minor = _excess_minor(part, verdict.entries)
+        claims_more = bool(verdict.fault) and min(verdict.difference_minor, excess_minor) < 0
+        may_be_edited = claims_more and bool(excess_minor or part.opening_minor is None)
+        absent = self.find_absent(part, {it.id for it in verdict.entries}, DAYS_MOVED_MAX if claims_more else 0)
         is_vouched = is_counted and not verdict.fault and not (verdict.filled and absent)
         known_through = self.account.imported_through if self.account and not is_vouched else ""
-        doubtful_through = max(self.last_legacy_date, known_through)
+        doubtful_through = max(self.last_legacy_date, part.days[1] if may_be_edited else known_through)
         # Another export may give an entry another date.
         moved = {(it.signed_minor, it.reference) for it in absent if not (is_vouched and it.is_counted)}
 
@@ -344,7 +382,9 @@ class _Books:
 
     def _advance(self, part: Part, verdict: _Verdict, correction_id: str) -> None:
         account, (first, last) = self._account_for(part), part.days
-        corrected_minor = sum(correction.amount_minor for correction in self._open_corrections())
+        if last > self.today:  # Entries may still be booked before a closing date that is ahead.
+            last = max((it.booking_date for it in verdict.entries), default=account.imported_through or self.today)
+        corrected_minor = sum(correction.amount_minor for correction in self.open_corrections())
         self.corrections |= {correction.id: correction for correction in verdict.filled}
         if verdict.fault:
             self.faults.append(self._explain(part, verdict))
@@ -352,13 +392,13 @@ class _Books:
             self.corrections[correction_id] = Correction(
                 correction_id,
                 account.iban,
-                first if follows_gap else max(last, account.first_date),
+                min(first, last) if follows_gap else max(last, account.first_date),
                 verdict.difference_minor,
                 self.order.reason,
                 self.order.actor,
                 since_date=min(first, account.imported_through or first),
             )
-        change_minor = sum(correction.amount_minor for correction in self._open_corrections()) - corrected_minor
+        change_minor = sum(correction.amount_minor for correction in self.open_corrections()) - corrected_minor
         self.account = replace(
             account,
             imported_through=max(last, account.imported_through),
@@ -379,7 +419,10 @@ class _Books:
             RefusalCode.NO_BALANCE: "lacks its opening or closing balance, so it cannot be checked",
         }[verdict.fault]
         state, advice = "Nothing has been imported yet", "Download the statement again, with its balances"
-        if account := self.account:
+        if self._skips_legacy(part):
+            state = f"Release 3.1 has imported through {self.last_legacy_date}, and skipped days are lost for good"
+            advice = f"Download a statement that starts on {self.last_legacy_date} and ends today"
+        elif account := self.account:
             subject = "The account is imported through" if account == self.before else "The earlier files lead to"
             state = f"{subject} {account.imported_through}, with {money(account.balance_minor)}"
             start = min(account.imported_through, part.days[0])

@@ -136,9 +136,12 @@ def _describe_account(request: pb.ImportStatementRequest, found: Assessment) -> 
     if (account := found.plan.account) and not found.before:
         start = f"{money(account.opening_minor)} on {account.first_date}. Earlier statements will change nothing."
         details.append(("The account starts with", start))
-    if filled := [correction for correction in found.plan.corrections if correction.is_filled]:
-        texts = [f"{money(correction.amount_minor)} of {correction.booking_date}" for correction in filled]
-        details.append(("Corrections that these entries replace", list_some(texts)))
+    for label, corrections in (
+        ("Corrections that these entries replace", found.plan.replaced),
+        ("What remains of those corrections", found.plan.remainders),
+    ):
+        if texts := [f"{money(it.amount_minor)} of {it.booking_date}" for it in corrections]:
+            details.append((label, list_some(texts)))
     if request.HasField("earlier_cash_minor"):
         details.append(("Cash paid in before the first statement", money(request.earlier_cash_minor)))
     return details

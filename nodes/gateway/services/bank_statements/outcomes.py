@@ -8,7 +8,7 @@ import re
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, date, datetime
+from datetime import date, datetime, tzinfo
 from functools import partial
 from typing import NamedTuple
 
@@ -31,10 +31,17 @@ from nodes.core.closed_loop.bank_transfers import (
 )
 from nodes.core.closed_loop.batches import account_of
 from nodes.core.closed_loop.real_account import RealAccount, add_days
-from nodes.core.closed_loop.statements import CorrectionOrder, Plan, Recorded, Statement, plan_import
+from nodes.core.closed_loop.statements import (
+    DAYS_MOVED_MAX,
+    CorrectionOrder,
+    Plan,
+    Recorded,
+    Statement,
+    plan_import,
+)
 from nodes.core.closed_loop.top_up import find_references, guess_references, reference_of
 from nodes.core.models import Decision, Reason
-from nodes.gateway.batch import ReadState
+from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
 from nodes.gateway.registry.people import read_owner_names
@@ -126,8 +133,12 @@ async def assess(
     settings = await engine.read(lambda state: state.store.registry.newest_banks())
     statement = await asyncio.to_thread(parse_statement, message, settings, is_stored=is_stored)
     statement = await _restore_zeros(engine, statement)
-    recorded, stored = await _read_recorded(engine, statement)
-    today = datetime.fromtimestamp(engine.clock.now_us() // 1_000_000, UTC).date().isoformat()
+    recorded, stored = await _read_recorded(engine, statement, DAYS_MOVED_MAX if order else 0)
+    today = (
+        datetime.fromtimestamp(engine.clock.now_us() // 1_000_000, await engine.query(_read_time_zone))
+        .date()
+        .isoformat()
+    )
     plan = await compare(plan_import, statement, recorded, today, order)
 
     entries = {
@@ -155,7 +166,13 @@ async def assess(
     return Assessment(statement, recorded.account, plan, items, others)
 
 
-async def _read_recorded(engine: PaymentEngine, statement: Statement) -> tuple[Recorded, dict[str, BankTransfer]]:
+async def _read_time_zone(state: GatewayState) -> tzinfo:
+    return state.coordinator.time_zone
+
+
+async def _read_recorded(
+    engine: PaymentEngine, statement: Statement, days_before: int
+) -> tuple[Recorded, dict[str, BankTransfer]]:
     """Return what the balance rule needs, and the stored entries by ID. Usually, few follow the statement."""
     iban, stored = statement.iban, {}
 
@@ -168,7 +185,9 @@ async def _read_recorded(engine: PaymentEngine, statement: Statement) -> tuple[R
     recorded, may_lack_records = await engine.read(read)
     if first := min(filter(None, (part.days[0] for part in statement.parts)), default=""):
         has_reversals = any(entry.undoes_transfer for entry in statement.entries)
-        stored = await read_entries(engine, iban, add_days(first, -_REVERSAL_DAYS) if has_reversals else first)
+        stored = await read_entries(
+            engine, iban, add_days(first, -(_REVERSAL_DAYS if has_reversals else days_before))
+        )
     lost = await _find_lost_legacy(engine, statement, stored.keys()) if may_lack_records else []
     last_legacy_date = max([recorded.last_legacy_date, *(transfer.booking_date for transfer in lost)])
     return recorded._replace(transfers=[*stored.values(), *lost], last_legacy_date=last_legacy_date), stored

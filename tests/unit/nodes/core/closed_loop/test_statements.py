@@ -101,6 +101,12 @@ CASES = {
     "only a closing balance": ([FIRST, part(None, A6, closing_minor=40)], "N"),
     "only a closing balance at the start": ([part(None, A6, closing_minor=40)], "NO_BALANCE 0"),
     "a booking after a long weekend": ([part(0, entry("anna", day=24))], "N"),
+    "a start that is ahead": ([part(0, closing_date="2027-01-25"), part(0, entry("anna", day=20))], "N"),
+    "the days before a closing date that was ahead": ([part(0, A, closing_date="2027-01-21"), part(20, A6)], "N"),
+    "the days before an empty statement that was ahead": (
+        [FIRST, part(20, closing_date="2027-01-25"), part(20, A6)],
+        "N",
+    ),
     "a booking date far ahead": ([part(0, entry("anna", day=26))], "DATE_AHEAD 0"),
     "a closing date far ahead": ([part(0, A, closing_date="2072-01-05")], "DATE_AHEAD 0"),
     "a day before a closing date that was ahead": (
@@ -133,6 +139,12 @@ CORRECTED = {
     "a skipped day": (part(40, B7), 20, "N"),
     "a known day": (part(25, B, B7), 5, "DN"),
     "a moved date": (part(0, A6, B7, opening_date="2027-01-04"), -20, "DN"),
+    "a date that has moved out of the known days": (part(0, A6, B7), -20, "DN"),
+    "a skipped fee": (part(15, B7), -5, "N"),
+    "a skipped day before a regular top-up": (part(50, entry("anna", day=7)), 30, "N"),
+    "a raised amount": (part(20, entry("ben", 250, 6), B7, closing_minor=75), -225, "DD"),
+    "a raised amount after a skipped day": (part(320, entry("ben", 250, 7), closing_minor=345), 75, "D"),
+    "a raised amount and no opening balance": (part(None, entry("ben", 250, 6), closing_minor=45), -225, "D"),
     "a lost reference": (part(0, entry(""), B7), 0, "KN"),
     "an edited closing balance": (part(20, B7, closing_minor=51), 1, "N"),
     "no balances": (part(None, A, B, B7, closing_minor=None), 0, "KDN"),
@@ -153,6 +165,19 @@ def test_a_correction_needs_the_exact_difference_credits_no_known_day_and_counts
     assert account.unfilled() == [difference_minor]
 
 
+def test_the_real_statement_repairs_an_edited_one_that_was_corrected():
+    account, real = Account(), entry("ben", 25, 6)
+    account.upload(FIRST, part(20, entry("ben", 250, 6), closing_minor=45), difference_minor=-225)
+    assert account.upload(part(20, real), difference_minor=-25) == "D"
+    assert (account.upload(part(0, A, real, B7)), account.account.balance_minor) == ("KKN", 75)
+
+
+def test_a_closing_date_that_is_ahead_does_not_date_a_correction():
+    account = Account()
+    account.upload(FIRST, part(20, A6, closing_minor=41, closing_date="2027-01-25"), difference_minor=1)
+    assert account.upload(part(41, B7)) == "N"
+
+
 def test_a_correction_is_refused_if_it_is_needless_or_the_date_is_ahead():
     assert Account().plan(FIRST, difference_minor=0).refusal.code is RefusalCode.WRONG_CORRECTION
     assert (
@@ -167,6 +192,14 @@ FILLS = {
     "one day after another": ([part(20, A6), part(40, B7)], "NN", []),
     "only the second day": ([part(40, B7)], "DOES_NOT_CONTINUE -30", [50]),
     "more than was missing": ([part(20, A6, B7, B7)], "DOES_NOT_CONTINUE -80", [50]),
+    "a forged credit on the day before": ([part(0, A, entry("ben", 9000))], "DOES_NOT_CONTINUE -9000", [50]),
+    "a day that widens the gap": ([part(20, entry("", -5, 6))], "DOES_NOT_CONTINUE 5", [50]),
+    "days that only fit together": ([part(20, entry("ben", 90, 6)), part(110, entry("", -40, 7))], "NN", []),
+    "a forged credit that the next file hardly offsets": (
+        [part(0, A, entry("ben", 9000)), part(9020, entry("", -5, 6))],
+        "DOES_NOT_CONTINUE -8995",
+        [50],
+    ),
 }
 
 
@@ -192,6 +225,14 @@ def test_the_days_of_an_earlier_release_are_paired_or_left_to_staff():
     assert account.upload(part(20, A, A, B, C, A6)) == "KDKDN"
     assert account.upload(part(0, entry("anna", day=4), entry("ben", day=3))) == "KB"
     assert account.upload(part(20, A, A, B, C, A6, B7)) == "KKKKKN"
+
+
+def test_the_first_import_after_an_upgrade_skips_no_day_without_a_correction():
+    refusal = Account(A).plan(part(40, B7)).refusal
+    assert (refusal.code, "2027-01-05" in refusal.message) == (RefusalCode.DOES_NOT_CONTINUE, True)
+    assert Account(A).upload(part(20, A6)) == "DOES_NOT_CONTINUE 0"
+    assert Account(A).upload(FIRST, part(20, A6)) == "KN"
+    assert Account(A).upload(part(40, B7), part(70, C8), difference_minor=0) == "NN"
 
 
 @pytest.mark.parametrize("seed", range(20))

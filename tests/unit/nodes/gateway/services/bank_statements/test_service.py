@@ -563,6 +563,37 @@ async def test_a_skipped_day_moves_no_money_until_it_is_corrected_and_a_later_do
     assert (correction.actor, correction.is_filled) == ("dave", True)
 
 
+async def test_the_approver_sees_what_remains_of_a_correction(office):
+    await office.upload(ALICE)
+    await office.call("ImportStatement", await office.request_for(WEDNESDAY, correction=GAP))
+    _, details = await office.describe(
+        await office.request_for(statement_of(transfer("bob", 77, 6), opening_minor=20))
+    )
+    assert any("2.23" in detail[1] for detail in details)
+
+
+async def test_a_correction_does_not_credit_a_transfer_again_whose_date_has_moved(office):
+    await office.upload(ALICE)
+    correction = {"difference_minor": -20, "reason": "why"}
+    request = await office.request_for(
+        statement_of(transfer(day=8), transfer("bob", 30, 8)), correction=correction
+    )
+    await office.call("ImportStatement", request)
+    assert ([found.state for found in await office.unmatched()], office.bank.gains()) == (
+        [State.POSSIBLE_DUPLICATE],
+        [20, 30],
+    )
+
+
+async def test_an_upload_with_very_many_statements_of_one_day_is_refused(office):
+    statement = pb.BankStatement(**statement_of(ALICE))
+    for _ in range(100):
+        statement.MergeFrom(pb.BankStatement(**statement_of(ALICE)))
+    assert (
+        await refusal(office.call("PreviewStatement", statement=statement)) == "INVALID_ARGUMENT statement.parts"
+    )
+
+
 async def test_a_correction_does_not_run_once_another_import_has_changed_the_difference(office):
     await office.upload(ALICE)
     request = await office.request_for(WEDNESDAY, correction=GAP)
