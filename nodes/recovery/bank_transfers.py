@@ -58,7 +58,9 @@ def _take_back(then: BankTransfer | None, now: BankTransfer, outcome: Decision) 
     kept = then or replace(
         now,
         is_reversal=False,
+        credit_id="",
         is_reversed=False,
+        reversal_date="",
         is_dismissed=False,
         is_counted=False,
         disposition=Disposition.UNSPECIFIED,

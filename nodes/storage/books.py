@@ -83,13 +83,18 @@ bank = $1 AND booking_date BETWEEN $2 AND $4 AND (booking_date > $2 OR id >= $3)
 """
 """PostgreSQL would not end its scan at a comparison of rows."""
 _NEWEST_ENTRY_FIRST = "ORDER BY booking_date DESC, id DESC"
+_HAS_STOPPED_WAITING = "((is_dismissed OR is_reversed) AND reversal_date <= $8)"
+_IS_DOUBTFUL = (
+    "(NOT is_counted AND (is_foreign OR is_possible_duplicate OR (NOT is_open AND credited_sequence = 0)))"
+)
+"""Release 3.1 closed a credited record without its sequence number, which a former IBAN's records still lack."""
 _ENTRY_FACTS = _flags(
     {
         EntryFacts.CREDIT: "is_credit",
         EntryFacts.BOOKED: "is_counted AND booking_date <= $8 AND iban = $6",
         EntryFacts.FORMER: "is_counted AND booking_date <= $8 AND iban <> $6",
         EntryFacts.CREDITED: "credited_sequence BETWEEN 1 AND $9 OR id IN ({10})",
-        EntryFacts.SET_ASIDE: "is_dismissed OR is_reversed OR is_reversal",
+        EntryFacts.SET_ASIDE: f"is_reversal OR {_HAS_STOPPED_WAITING} OR ({_IS_DOUBTFUL})",
         EntryFacts.CASH_PAID_IN: f"is_dismissed AND disposition = {Disposition.CASH_PAID_IN:d}",
         EntryFacts.EARLIER: "booking_date < $7",
     }
@@ -190,12 +195,6 @@ class BooksReader:
             for transfer_id, facts in await self._query(self._with_lists(select), *values)
             for transfer in await self._select(BANK_TRANSFER, "WHERE id = $1", transfer_id)
         ]
-
-    async def read_reversed_credits(self, recall: BankTransfer, first_date: str) -> list[BankTransfer]:
-        """Return the reversed credits since ``first_date`` that have the amount of a recall, and precede it."""
-        where = f"WHERE {_ENTRIES} AND amount_minor = $6 AND is_credit AND is_reversed AND NOT is_reversal"
-        values = recall.bank, first_date, "", recall.booking_date, "~", recall.amount_minor
-        return await self._select(BANK_TRANSFER, where, *values)
 
     # -- the registry as of a chain entry ---------------------------------------
 

@@ -113,6 +113,10 @@ class BankTransfer(Record, frozen=True):
     credited_sequence: int = 0
     """The sequence number of the committed deposit. It is 0 while the record is open, even after the deposit."""
     disposition: Disposition = Disposition.UNSPECIFIED
+    reversal_date: str = ""
+    """The booking date of the reversal that has taken this credit back, unless staff had already dismissed it."""
+    credit_id: str = ""
+    """The ID of the credit that this reversal takes back. The pairs that release 3.1 made lack both fields."""
 
     @property
     def signed_minor(self) -> int:

@@ -2,10 +2,11 @@
 
 All figures are cumulative, up to one *cut*: a last day, and a sequence number. An entry of the real account is
 *booked* if it counts towards the balance and is dated by that day. It is *credited* if its deposit has committed
-by that sequence number.
+by that sequence number, and *reversed* if its reversal is dated by that day. An *earlier* credit is one that
+release 3.1 recorded before the first statement, so its money is part of the opening balance.
 
     Owed        MEMBERS, STALLS         their balances. A cashier's balance is owed to nobody.
-                WAITING_CREDITS         booked credits that are not credited, dismissed or reversed
+                WAITING_CREDITS         booked or earlier credits that are not credited, dismissed or reversed
     Held        REAL_ACCOUNT            the opening balance + booked entries + corrections
                 CASH_IN_DRAWERS         the floats' sizes - the cashiers' balances
                 CASH_IN_OFFICE          cash deposits - cash withdrawals - the floats' sizes - cash paid in
@@ -79,7 +80,7 @@ class EntryFacts(IntFlag):
     """It would be booked, but it belongs to a real account that the bank no longer uses."""
     CREDITED = auto()
     SET_ASIDE = auto()
-    """It is dismissed or reversed, or it is a reversal."""
+    """It is dismissed or reversed, it is a reversal, or it is not counted and nothing shows that it is owed."""
     CASH_PAID_IN = auto()
     EARLIER = auto()
     """It is dated before the first statement."""
@@ -113,8 +114,10 @@ def classify_entry(facts: EntryFacts) -> Signs:
         signs = {Line.WAITING_CREDITS: 1}
     if is_booked:
         return {Line.REAL_ACCOUNT: 1, **signs}
-    # The money has moved to the present account, but the cash stays paid in, and the credit stays owed.
-    return {Line.STARTING_SURPLUS: -1, **signs} if EntryFacts.FORMER in facts else {}
+    # The money is in the opening balance, but the cash stays paid in, and the credit stays owed. Cash that was
+    # paid in before any statement is left out, because `EARLIER_CASH` is its total.
+    is_earlier_debt = EntryFacts.EARLIER in facts and Line.WAITING_CREDITS in signs
+    return {Line.STARTING_SURPLUS: -1, **signs} if EntryFacts.FORMER in facts or is_earlier_debt else {}
 
 
 def classify_funding(facts: FundingFacts, *, has_account: bool) -> Signs:

@@ -92,6 +92,7 @@ class Row:
     entry: Entry
     is_counted: bool
     disposition: str = ""
+    is_dismissed_after_recall: bool = False
 
 
 def total(keys: Counter[Key]) -> int:
@@ -205,7 +206,7 @@ class Model:
             lines["STARTING_SURPLUS"] += records.opening_minor - records.earlier_cash_minor
             lines["CASH_IN_OFFICE"] -= records.earlier_cash_minor
         credited = self.credited_ids(last_sequence)
-        recalled = {row.entry.recalls for row in records.rows.values()}
+        recall_days = {row.entry.recalls: row.entry.key.day for row in records.rows.values()}
         for entry_id, row in booked.items():
             amount_minor = row.entry.key.amount_minor
             lines["REAL_ACCOUNT"] += amount_minor
@@ -215,7 +216,11 @@ class Model:
                 pass
             elif row.disposition == "CASH_PAID_IN":
                 lines["CASH_IN_OFFICE"] -= amount_minor
-            elif row.disposition or row.entry.key in recalled or row.entry.kind == "returned payout":
+            elif (
+                recall_days.get(row.entry.key, date.max) <= last_day
+                or (row.disposition and not row.is_dismissed_after_recall)
+                or row.entry.kind == "returned payout"
+            ):
                 lines["OTHER_CREDITS"] += amount_minor
             else:
                 lines["WAITING_CREDITS"] += amount_minor

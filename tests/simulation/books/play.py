@@ -382,6 +382,9 @@ class Play:
 
     def _dismiss(self, entry_id: str, disposition: str) -> None:
         row = self._model.records.rows[entry_id]
+        if not row.disposition:
+            recalled = {other.entry.recalls for other in self._model.records.rows.values()}
+            row.is_dismissed_after_recall = row.entry.key in recalled
         row.disposition = disposition
         self._note("dismissal", row)
         self._cluster.call(

@@ -234,7 +234,9 @@ async def _pair_reversals(
     pairs, paired = await asyncio.get_running_loop().run_in_executor(_COMPARER, pair), dict[str, BankTransfer]()
     deposits = await read_outcomes(engine, [transfers[credit_id] for credit_id in pairs.values()])
     for reversal_id, credit_id in pairs.items():
-        reversal, credit = (replace(transfers[key], is_reversed=True) for key in (reversal_id, credit_id))
+        reversal = replace(transfers[reversal_id], is_reversed=True, credit_id=credit_id)
+        reversal_date = "" if transfers[credit_id].is_dismissed else reversal.booking_date
+        credit = replace(transfers[credit_id], is_reversed=True, reversal_date=reversal_date)
         # Staff must see a reversal whose credit is in a wallet, or may be on its way there.
         state = state_of(transfers[credit_id], deposits.get(credit.row_id))
         is_harmless = state not in (State.CREDITED, State.MATCHED, State.DISMISSED)

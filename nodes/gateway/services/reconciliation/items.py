@@ -6,7 +6,6 @@ The gateway keeps nothing between two pages.
 """
 
 from collections.abc import Iterator, Mapping
-from datetime import date, timedelta
 from functools import partial
 from heapq import merge
 from itertools import islice
@@ -30,10 +29,8 @@ from nodes.gateway.services.reconciliation.books import Books, local_day
 from nodes.gateway.services.settlement.accounts import page_closing_balances
 from nodes.rpc.scans import start_scan
 from nodes.storage.books import AFTER_ALL_ENTRIES, BEFORE_ALL_ENTRIES, FundingScope, Position
-from nodes.storage.interface import GatewayStore
 
 PAGE_ITEMS = 200
-_RECALL_DAYS = timedelta(days=60)
 _DISPOSITIONS = {
     Disposition.UNSPECIFIED: pb.RECONCILIATION_ITEM_KIND_CREDIT,
     Disposition.CASH_PAID_IN: pb.RECONCILIATION_ITEM_KIND_CASH_PAID_IN,
@@ -59,7 +56,7 @@ class _Found(NamedTuple):
 
     item: pb.ReconciliationItem
     progress: Mapping[str, object]
-    recall: BankTransfer | None = None
+    recalled_id: str = ""
 
 
 async def list_items(
@@ -103,8 +100,8 @@ async def _merge_sources(
     page = list(islice(merge(*sources, key=lambda found: found.item.date, reverse=True), PAGE_ITEMS))
     for found in page:
         cursor = replace(cursor, **found.progress)
-        if found.recall:
-            await books.engine.read(partial(_name_recalled_deposit, found.recall, found.item))
+        if found.recalled_id:
+            await books.engine.read(partial(_name_recalled_deposit, found.recalled_id, found.item))
         if found.item.kind == pb.RECONCILIATION_ITEM_KIND_DRAWER:
             await books.engine.read(partial(_date_hand_ins, books, found.item))
     return [found.item for found in page], cursor if sum(map(len, sources)) > len(page) else None
@@ -133,7 +130,7 @@ async def _list_entries(books: Books, line: Line, before: Position) -> list[_Fou
         _Found(
             _describe_entry(transfer, signs[facts], deposits.get(sequence)),
             {"entries_before": (transfer.booking_date, transfer.id)},
-            transfer if transfer.is_reversed and not transfer.is_credit else None,
+            transfer.credit_id,
         )
         for (facts, transfer), sequence in zip(found, sequences, strict=True)
     ]
@@ -168,26 +165,13 @@ def _name_deposit(item: pb.ReconciliationItem, deposit: Decision) -> None:
     item.transaction_id = format_transaction_id(*deposit.transaction.key)
 
 
-async def _name_recalled_deposit(recall: BankTransfer, item: pb.ReconciliationItem, state: ReadState) -> None:
+async def _name_recalled_deposit(credit_id: str, item: pb.ReconciliationItem, state: ReadState) -> None:
     """Name the deposit of the credit that a recall has taken back. Staff may have assigned it to any account."""
-    if (credit := await _find_recalled(state.store, recall)) is None:
+    if (credit := await state.store.tables.bank_transfers.load(credit_id)) is None:
         return
     outcome = (await load_outcomes(state.store, [credit.row_id])).get(credit.row_id)
     if outcome and outcome.is_committed:
         _name_deposit(item, outcome)
-
-
-async def _find_recalled(store: GatewayStore, recall: BankTransfer) -> BankTransfer | None:
-    """Return the likeliest other half of a pair. The records say only that both halves have been paired."""
-
-    def likeness(credit: BankTransfer) -> tuple[bool, bool, str]:
-        has_bank_reference = bool(recall.bank_reference) and credit.bank_reference == recall.bank_reference
-        return has_bank_reference, credit.reference == recall.reference, credit.booking_date
-
-    first_day = max(date.fromisoformat(recall.booking_date), date.min + _RECALL_DAYS) - _RECALL_DAYS
-    found = await store.books.read_reversed_credits(recall, first_day.isoformat())
-    possible = (it for it in found if not (it.reference and recall.reference) or it.reference == recall.reference)
-    return max(possible, key=likeness, default=None)
 
 
 # -- deposits and withdrawals ---------------------------------------------------
@@ -236,7 +220,8 @@ def _describe_funding(books: Books, facts: FundingFacts, sign: int, decision: De
 async def _list_others(books: Books, line: Line, initial_minor: Mapping[str, int]) -> list[pb.ReconciliationItem]:
     items = []
     for signs, item in _describe_figures(books, initial_minor):
-        if item.amount_minor and line in signs:
+        # A correction of zero has still let a refused statement in.
+        if line in signs and (item.amount_minor or line is Line.CORRECTIONS):
             item.amount_minor *= signs[line]
             items.append(item)
     if line not in (Line.STALLS, Line.CASH_IN_DRAWERS, Line.CASH_IN_OFFICE):

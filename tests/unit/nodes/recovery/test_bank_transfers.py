@@ -105,9 +105,11 @@ def test_a_transfer_that_was_credited_after_the_backup_is_recognized_in_any_expo
     with site.running() as nodes:
         record(nodes, 1, owner="alice")
     with thief(site) as nodes:
-        record(nodes, 1, is_credited=False, is_reversal=True, is_reversed=True), nodes.pay()
+        marks = {"is_reversal": True, "is_reversed": True, "reversal_date": "2099-01-01", "credit_id": "1"}
+        record(nodes, 1, is_credited=False, **marks), nodes.pay()
     go_back(site)
-    assert [(row.is_open, row.is_reversed) for row in read_rows(site)] == [(False, False)]
+    [row] = read_rows(site)
+    assert (row.is_open, row.is_reversed, row.reversal_date, row.credit_id) == (False, False, "", "")
     assert state_on_upload(site, 1, bank_reference="another export") is State.CREDITED
 
 

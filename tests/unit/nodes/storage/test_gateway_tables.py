@@ -44,7 +44,7 @@ async def test_a_real_account_is_stored_and_is_read_for_a_backup(kind, request, 
     )
     [legacy] = derive_legacy_records([StatementEntry("2027-01-05", 20, "EUR")], "DE1", "UNI", "EUR")
     new = replace(legacy, id="z", booking_date="2027-01-06", text_digest="", is_counted=True)
-    new = replace(new, credited_sequence=2**40, disposition=Disposition.SENT_BACK)
+    new = replace(new, credited_sequence=2**40, disposition=Disposition.SENT_BACK, reversal_date="2027-01-07")
     account = RealAccount("DE1", "UNI", "2027-01-06", -5, "2027-01-06", 8)
     correction = Correction("1", "DE1", "2027-01-06", -7, "why", "dave")
     async with await database.open_gateway() as store:
@@ -57,7 +57,8 @@ async def test_a_real_account_is_stored_and_is_read_for_a_backup(kind, request, 
         assert {*records.bank_transfers} == {legacy, new}
         assert (records.real_accounts, records.corrections) == ([account], [correction])
     if postgres:  # Its reader also reads the schema of release 3.1, without migrating it.
-        drops = ", ".join(f"DROP {column}" for column in ("is_counted", "credited_sequence", "disposition"))
+        later = "is_counted", "credited_sequence", "disposition", "reversal_date", "credit_id"
+        drops = ", ".join(f"DROP {column}" for column in later)
         postgres.sql(f"DROP TABLE real_account, correction; ALTER TABLE bank_transfer {drops}", location)
         with database.read_gateway() as records:
             assert (legacy in records.bank_transfers, records.real_accounts) == (True, ())

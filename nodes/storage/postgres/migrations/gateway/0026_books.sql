@@ -4,5 +4,6 @@ CREATE INDEX decision_funding ON decision (payee_bank, (sequence + 0))
 INCLUDE (sequence, kind, amount_minor, is_cash, decided_at_us, payer, payee)
 WHERE outcome <> 3 AND kind IN (7, 8, 13) AND amount_minor > 0;
 CREATE INDEX bank_transfer_by_bank ON bank_transfer (bank, booking_date, id) INCLUDE (
-    credited_sequence, is_counted, is_credit, amount_minor, iban, is_dismissed, is_reversed, is_reversal, disposition
+    credited_sequence, is_counted, is_credit, amount_minor, iban, is_dismissed, is_reversed, is_reversal, disposition,
+    reversal_date, is_open, is_foreign, is_possible_duplicate
 );

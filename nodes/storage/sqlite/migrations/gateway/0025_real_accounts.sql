@@ -2,6 +2,8 @@
 ALTER TABLE bank_transfer ADD COLUMN is_counted INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE bank_transfer ADD COLUMN credited_sequence INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE bank_transfer ADD COLUMN disposition INTEGER NOT NULL DEFAULT 0;
+ALTER TABLE bank_transfer ADD COLUMN reversal_date TEXT NOT NULL DEFAULT '';
+ALTER TABLE bank_transfer ADD COLUMN credit_id TEXT NOT NULL DEFAULT '';
 CREATE INDEX bank_transfer_by_deposit ON bank_transfer (credited_sequence);
 -- Only release 3.1 wrote a digest.
 CREATE INDEX bank_transfer_legacy ON bank_transfer (iban, booking_date) WHERE text_digest <> '';

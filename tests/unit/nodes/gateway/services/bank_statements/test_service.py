@@ -354,6 +354,16 @@ async def test_money_that_staff_sent_back_does_not_hold_the_next_transfer(office
     assert [found.state for found in await office.unmatched()] == listed
 
 
+@pytest.mark.parametrize(("is_dismissed", "reversal_date"), [(False, "2027-01-06"), (True, "")])
+async def test_a_pair_records_its_credit_and_until_when_that_was_waiting(office, is_dismissed, reversal_date):
+    [declined] = await decline(office, ALICE)
+    if is_dismissed:
+        await office.resolve(declined, disposition=Disposition.SENT_BACK)
+    await office.upload(REVERSAL)
+    reversal, credit = sorted(await office.rows(), key=lambda row: row.is_credit)
+    assert (reversal.credit_id, credit.reversal_date) == (credit.id, reversal_date)
+
+
 async def test_a_reversal_holds_an_unmatched_credit_of_an_earlier_statement(office):
     await office.upload(STRANGER, ALICE)
     recall = statement_of(REVERSAL | {"text": STRANGER["text"], "amount_minor": 7}, opening_minor=27)

@@ -192,9 +192,9 @@ async def play_month(office):
     await office.deposit("bob", 777, memo="a gift", actor="thief")
     await office.dismiss(60, Disposition.CASH_PAID_IN)
     await office.dismiss(11, Disposition.OWN_MONEY)
-    await office.credit(await office.book(40, is_reversed=True, bank_reference="R1"), "bob")
+    await office.credit(recalled := await office.book(40, is_reversed=True, reversal_date=day(2)), "bob")
     office.today = 2
-    await office.book(-40, is_reversal=True, is_reversed=True, bank_reference="R1")
+    await office.book(-40, is_reversal=True, is_reversed=True, credit_id=recalled.id)
     await office.book(-3, text="fee")
     await office.deposit("alice", 9, is_cash=True)
     await office.withdraw("alice", 4, is_cash=True)
@@ -281,6 +281,55 @@ async def test_a_credit_is_in_the_month_of_its_booking_and_its_deposit_in_that_o
     before = {"MEMBERS": 2028, "CASH_IN_OFFICE": -30, "STARTING_SURPLUS": -35}
     assert await office.lines(1) == before | {"REAL_ACCOUNT": 2000, "CREDITED_WITHOUT_ENTRY": -23}
     assert await office.lines() == before | {"REAL_ACCOUNT": 2020, "CREDITED_WITHOUT_ENTRY": -3}
+
+
+@ON_BOTH_DATABASES
+async def test_a_correction_of_zero_is_listed(office):
+    await office.start_account(2000)
+    await office.commit(save_bank_transfers([], [], [Correction("1", IBAN, day(0), 0, "edited", "olga")]))
+    assert [(item.amount_minor, item.actor) for item in await office.items(Line.CORRECTIONS)] == [(0, "olga")]
+
+
+@ON_BOTH_DATABASES
+async def test_a_credit_that_was_listed_before_the_first_statement_is_owed_until_it_is_resolved(office):
+    await office.start_account(2321)
+    credit, own, cash = [await office.book(amount, on=-1, is_counted=False) for amount in (300, 20, 1)]
+    # The last one was credited by release 3.1, which stored no sequence number.
+    for marks in (
+        {"is_possible_duplicate": True},
+        {"is_foreign": True},
+        {"is_reversed": True},
+        {"is_open": False},
+    ):
+        await office.book(300, on=-1, is_counted=False, **marks)
+    await office.close()
+    assert await office.lines() == {"MEMBERS": 2000, "WAITING_CREDITS": 321, "REAL_ACCOUNT": 2321}
+    await office.credit(credit, "alice")
+    assert await office.lines() == {"MEMBERS": 2300, "WAITING_CREDITS": 21, "REAL_ACCOUNT": 2321}
+    assert (await office.lines(1))["WAITING_CREDITS"] == 321
+    dismissed = [
+        replace(entry.close(), is_dismissed=True, disposition=disposition)
+        for entry, disposition in ((own, Disposition.OWN_MONEY), (cash, Disposition.CASH_PAID_IN))
+    ]
+    await office.commit(save_bank_transfers(dismissed, [replace(office.account, earlier_cash_minor=1)]))
+    resolved = {"MEMBERS": 2300, "REAL_ACCOUNT": 2321, "CASH_IN_OFFICE": -1, "STARTING_SURPLUS": 20}
+    assert await office.lines() == resolved
+
+
+@ON_BOTH_DATABASES
+async def test_a_recalled_credit_is_owed_until_the_day_of_its_recall(office):
+    await office.start_account(2000)
+    credit = await office.book(70)
+    await office.close()
+    office.today = 1
+    await office.book(-70, is_reversal=True, is_reversed=True, credit_id=credit.id)
+    await office.close()
+    credit = replace(credit, is_reversed=True, reversal_date=day(1))
+    for record in (credit, replace(credit.close(), is_dismissed=True)):
+        await office.commit(save_bank_transfers([record]))
+        assert await office.lines(1) == {"MEMBERS": 2000, "WAITING_CREDITS": 70, "REAL_ACCOUNT": 2070}
+        recalled = {"MEMBERS": 2000, "REAL_ACCOUNT": 2000, "OTHER_CREDITS": 70, "OTHER_DEBITS": -70}
+        assert await office.lines(2) == await office.lines() == recalled
 
 
 async def test_an_initial_balance_is_cash_for_a_cashier_and_another_deposit_after_the_start(office):
