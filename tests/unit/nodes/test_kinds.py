@@ -130,11 +130,13 @@ def test_the_constraints_and_indexes_of_a_schema_agree_with_the_table(store, nod
     folder = Path(storage.__file__).parent / store / "migrations" / node
     sql = re.sub("--.*", "", "".join(path.read_text() for path in sorted(folder.glob("*.sql"))))
     conditions = re.findall(r"\bkind (?:(?:NOT )?IN \(.*?\)|(?:[<>=!]+|(?:NOT )?BETWEEN) \d+)", sql)
-    # Each list replaces the one before it, in the CHECK constraint on the amount 0.
-    lists = [condition for condition in conditions if condition.startswith("kind IN")]
+    is_funding = f"kind IN {sql_list(kinds.ACCOUNT_OPERATIONS & kinds.TRANSFERS)}"
+    indexed = {IS_OPEN, IS_NOT_REQUEST, is_funding} if node == "gateway" else set()
+    # Each other list replaces the one before it, in the CHECK constraint on the amount 0.
+    lists = [condition for condition in conditions if condition.startswith("kind IN") and condition not in indexed]
     allowed = kinds.MAY_BE_ZERO if node == "gateway" else kinds.MAY_BE_ZERO - kinds.GATEWAY_ONLY
     assert lists[-1] == f"kind IN {sql_list(allowed)}", f"add a migration to {folder} that allows the amount 0"
-    assert set(conditions) - set(lists) == ({IS_OPEN, IS_NOT_REQUEST} if node == "gateway" else set())
+    assert set(conditions) - set(lists) == indexed
 
 
 def test_no_query_names_a_kind_by_its_number():
