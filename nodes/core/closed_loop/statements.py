@@ -307,8 +307,9 @@ class _Books:
         within = [it for it in self.open_corrections() if first <= it.booking_date <= last]
         # A correction that no download can fill, such as that of a forgery, must not block the others.
         newest = within[-_COMBINED_MAX:]
-        groups = (group for size in range(2, len(newest) + 1) for group in combinations(newest, size))
-        choices = chain([()], combinations(within, 1), [tuple(within)], groups)
+        groups = (group for size in range(len(newest), 1, -1) for group in combinations(newest, size))
+        # The largest group comes first, or two filled gaps that cancel each other would both stay open.
+        choices = chain([(), tuple(within)], groups, combinations(within, 1))
         chosen = next((them for them in choices if sum(it.amount_minor for it in them) == -gap_minor), None)
         changes = [replace(correction, is_filled=True) for correction in chosen or ()]
         if not surplus_minor:

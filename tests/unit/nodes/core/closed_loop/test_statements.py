@@ -220,6 +220,18 @@ def test_a_download_fills_several_gaps_beside_a_correction_that_it_cannot_fill()
     assert account.unfilled() == [-500]
 
 
+def test_a_download_also_fills_two_gaps_that_cancel_each_other():
+    account = Account()
+    later = [entry("dora", 60, 9), entry("emil", 11, 10), entry("", -60, 11), entry("finn", 7, 12)]
+    account.upload(part(0, A, entry("forger", 500)))
+    account.upload(part(20, A6), difference_minor=-500)
+    account.upload(part(70, C8), difference_minor=30)
+    account.upload(part(175, later[1]), difference_minor=60)
+    account.upload(part(126, later[3]), difference_minor=-60)
+    account.upload(part(20, A6, B7, C8, *later))
+    assert account.unfilled() == [-500]
+
+
 def test_the_days_of_an_earlier_release_are_paired_or_left_to_staff():
     account = Account(entry("anna", day=4), A, entry("", 30))
     assert account.upload(part(20, A, A, B, C, A6)) == "KDKDN"
