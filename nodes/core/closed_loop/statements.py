@@ -353,7 +353,9 @@ class _Books:
         excess_minor = _excess_minor(part, verdict.entries)
         claims_more = bool(verdict.fault) and min(verdict.difference_minor, excess_minor) < 0
         may_be_edited = claims_more and bool(excess_minor or part.opening_minor is None)
-        absent = self.find_absent(part, {it.id for it in verdict.entries}, DAYS_MOVED_MAX if claims_more else 0)
+        # Skipped days can hide a moved entry in a difference of either sign.
+        may_have_moved = claims_more or bool(verdict.fault and verdict.difference_minor)
+        absent = self.find_absent(part, {it.id for it in verdict.entries}, DAYS_MOVED_MAX if may_have_moved else 0)
         is_vouched = is_counted and not verdict.fault and not (verdict.filled and absent)
         known_through = self.account.imported_through if self.account and not is_vouched else ""
         doubtful_through = max(self.last_legacy_date, part.days[1] if may_be_edited else known_through)

@@ -563,10 +563,12 @@ async def test_a_skipped_day_moves_no_money_until_it_is_corrected_and_a_later_do
     assert all(fact in warning[1] for fact in ("3.00", GAP["reason"]))
     for each in request, request, await office.request_for(WEDNESDAY):
         await office.call("ImportStatement", each)
-        assert (office.bank.gains(), await office.account()) == ([40, 0], ("2027-01-07", 340))
+        assert (office.bank.gains(), await office.account()) == ([20, 0], ("2027-01-07", 340))
     for each in await office.request_for(TUESDAY), request:
         await office.call("ImportStatement", each)
-        assert (office.bank.gains(), await office.account()) == ([40, 300], ("2027-01-07", 340))
+        assert (office.bank.gains(), await office.account()) == ([20, 300], ("2027-01-07", 340))
+    [held] = (await office.call("ListUnmatchedTransfers")).transfers  # It equals Monday's, which may have moved.
+    assert (held.entry.amount_minor, held.state) == (20, State.POSSIBLE_DUPLICATE)
     [correction] = await office.gateway.engine.read(
         lambda state: state.store.tables.real_accounts.corrections(IBAN)
     )
