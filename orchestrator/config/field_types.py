@@ -24,6 +24,7 @@ from interbank.names import (
     split_address,
 )
 from nodes.common.location import parse_postgres_url
+from nodes.core.closed_loop.sepa import PAIN_VERSIONS
 from nodes.core.process_names import API, CONSOLE, CUSTOMER_CONSOLE
 from nodes.core.users.providers import DISCOVERY_RULE, is_endpoint
 from orchestrator.output.formats import parse_duration
@@ -134,6 +135,13 @@ def validate_secret_path(value: object) -> object:
     if "://" in str(value):
         raise ValueError("must be the path of a file; put the URLs into that file")
     return validate_path(value)
+
+
+def parse_pain_version(value: object) -> str:
+    """Return a version of pain.001 with two digits, even if YAML has read it as a number."""
+    if (version := str(value).zfill(2)) not in PAIN_VERSIONS:
+        raise ValueError(f"must be {' or '.join(PAIN_VERSIONS)}")
+    return version
 
 
 def parse_repository(value: object) -> object:

@@ -14,6 +14,7 @@ from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S
 from interbank.money import parse_amount
 from interbank.names import normalize_bic, normalize_iban, parse_time_zone, split_address
 from nodes.core.clocks import IDLE_TIMEOUT_DEFAULT_S, MAX_OFFSET_DEFAULT_S
+from nodes.core.closed_loop.sepa import PAIN_VERSIONS
 from nodes.core.closed_loop.top_up import HOLDER_MAX, TEXT_MAX, normalize_line
 from nodes.core.process_names import CONSOLE
 from nodes.core.users.passkeys import passkey_host
@@ -46,6 +47,7 @@ from orchestrator.config.field_types import (
     parse_listen,
     parse_long_duration,
     parse_network,
+    parse_pain_version,
     parse_public_url,
     parse_rate_limit,
     parse_repository,
@@ -370,6 +372,11 @@ class BankConfig(NodeConfig):
     wallet shows it as plain text in every language, below the details for a bank transfer if there is an `iban`.
     Write up to 500 characters. A change takes effect after `cluster apply`. By default, there is no text, and the
     wallet offers **Top up** only if there is an `iban`.
+    """
+    pain_version: Annotated[str, BeforeValidator(parse_pain_version)] = PAIN_VERSIONS[0]
+    """The version of pain.001 in which the payout files for the account with the `iban` are written: `"09"`, which
+    is the default, or `"03"` if the real bank requires it. A change takes effect after `cluster apply`, for the
+    payout runs that are planned afterwards.
     """
     oidc: OidcConfig | None = None
     """The OpenID Connect provider for the customers whom this bank enrols. Those customers have no password in the

@@ -552,6 +552,7 @@ class DeclaredBank(google.protobuf.message.Message):
     IBAN_FIELD_NUMBER: builtins.int
     ACCOUNT_HOLDER_FIELD_NUMBER: builtins.int
     TOP_UP_TEXT_FIELD_NUMBER: builtins.int
+    PAIN_VERSION_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the bank, such as `HDFC`. Required."""
     addresses: builtins.str
@@ -572,6 +573,8 @@ class DeclaredBank(google.protobuf.message.Message):
     """The name in which the real account is held: up to 70 characters on one line. It is required with `iban`."""
     top_up_text: builtins.str
     """The operator's own explanation of how to top up: up to 500 characters on one line. Optional."""
+    pain_version: builtins.str
+    """The version of pain.001 in which payout files are written: `09`, which is the default, or `03`."""
     def __init__(
         self,
         *,
@@ -582,9 +585,10 @@ class DeclaredBank(google.protobuf.message.Message):
         iban: builtins.str = ...,
         account_holder: builtins.str = ...,
         top_up_text: builtins.str = ...,
+        pain_version: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor", "net_debit_cap_minor", b"net_debit_cap_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor", "account_holder", b"account_holder", "addresses", b"addresses", "bic", b"bic", "iban", b"iban", "name", b"name", "net_debit_cap_minor", b"net_debit_cap_minor", "top_up_text", b"top_up_text"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor", "account_holder", b"account_holder", "addresses", b"addresses", "bic", b"bic", "iban", b"iban", "name", b"name", "net_debit_cap_minor", b"net_debit_cap_minor", "pain_version", b"pain_version", "top_up_text", b"top_up_text"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor"]) -> typing.Literal["net_debit_cap_minor"] | None: ...
 
 Global___DeclaredBank: typing_extensions.TypeAlias = DeclaredBank

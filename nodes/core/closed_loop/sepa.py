@@ -7,6 +7,8 @@ from anyascii import anyascii
 
 from nodes.core.closed_loop.top_up import HOLDER_MAX
 
+PAIN_VERSIONS = "09", "03"
+"""The versions of pain.001 in which a payout file can be written. The first is the default."""
 NOT_PROVIDED = "NOTPROVIDED"
 """SEPA's value for a mandatory field whose content is unknown."""
 

@@ -245,6 +245,8 @@ class Bank(Record, frozen=True):
     """The name in which the real account is held."""
     top_up_text: str = ""
     """The operator's own explanation of how to top up."""
+    pain_version: str = "09"
+    """The version of pain.001 in which the real bank accepts payout files."""
 
 
 class RegistryChange(Record, frozen=True):
@@ -634,7 +636,7 @@ def retire_bank(settings: RegistryChange, bank: str) -> RegistryChange:
 def describe_banks(old: Mapping[str, Bank], new: Mapping[str, Bank]) -> dict[str, str]:
     """Return a human-readable description of the change to each bank that was admitted, removed or modified."""
     labels = {"addresses": "address", "net_debit_cap_minor": "net debit cap", "bic": "BIC", "iban": "IBAN"}
-    labels["top_up_text"] = "top-up text"
+    labels |= {"top_up_text": "top-up text", "pain_version": "version of pain.001"}
     descriptions = dict.fromkeys(old.keys() - new.keys(), "removed") | dict.fromkeys(
         new.keys() - old.keys(), "admitted"
     )

@@ -184,6 +184,7 @@ def _declare_bank(config: ClusterConfig, name: str) -> pb.DeclaredBank:
         iban=bank.iban,
         account_holder=bank.account_holder,
         top_up_text=bank.top_up_text,
+        pain_version=bank.pain_version,
     )
 
 

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable
 from interbank.names import BANK_NAME_RULE, is_address_list, is_bank_name, normalize_bic, normalize_iban
 from interbank.v1 import admin_pb2 as pb
 from nodes.core.closed_loop import top_up
+from nodes.core.closed_loop.sepa import PAIN_VERSIONS
 from nodes.core.users.providers import (
     DEFAULT_CLAIM,
     DISCOVERY_RULE,
@@ -54,7 +55,11 @@ def banks_from_proto(messages: Iterable[pb.DeclaredBank]) -> dict[str, Bank]:
         except ValueError as error:
             raise invalid_fields(("banks", f"have an account holder or a top-up text that {error}")) from None
         check_field("banks", bool(iban) == bool(holder), "must have both an IBAN and its holder, or neither")
-        banks[each.name] = Bank(each.name, each.addresses, cap_minor, bic, iban, holder, text)
+        version = each.pain_version or PAIN_VERSIONS[0]
+        check_field(
+            "banks", version in PAIN_VERSIONS, f"must have the pain.001 version {' or '.join(PAIN_VERSIONS)}"
+        )
+        banks[each.name] = Bank(each.name, each.addresses, cap_minor, bic, iban, holder, text, version)
     return banks
 
 

@@ -313,6 +313,7 @@ def test_a_bic_must_be_valid_and_unique(read, bic, error):
         ("account_holder: B", "account_holder", "requires the IBAN"),
         (f"iban: NL91ABNA0417164300, account_holder: {'B' * 71}", "account_holder", "at most 70"),
         ('top_up_text: "a\\u202eb"', "top_up_text", "visible"),
+        ("pain_version: 8", "pain_version", "09 or 03"),
     ],
 )
 def test_the_settings_for_top_ups_must_be_valid_and_complete(read, settings, key, error):

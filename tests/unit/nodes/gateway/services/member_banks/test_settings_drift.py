@@ -16,6 +16,7 @@ FORGED = {
         "iban": "NL91ABNA0417164300",
         "account_holder": "Thief",
         "top_up_text": "Pay the thief.",
+        "pain_version": "03",
     },
     "DeclaredProvider": {
         "issuer": "https://thief.example",
