@@ -35,6 +35,7 @@ _FORMAT = re.compile(r"([a-z]{4}\.[0-9]{3})\.[0-9]{3}\.[0-9]{2}")
 _DECIMAL = re.compile(r"\+?([0-9]+\.?[0-9]*|\.[0-9]+)")
 _PART_AMOUNTS = "Amt", "AmtDtls/TxAmt/Amt", "AmtDtls/CntrValAmt/Amt", "AmtDtls/InstdAmt/Amt"
 """The places in which banks state the amount of one transfer of an entry, in order of preference."""
+_FILE_IDS = "MsgId", "PmtInfId"
 _ADVICE = "download the statement from the bank again, in the format camt.053 or camt.052"
 _TOO_LARGE = "the file is too large; download a statement for fewer days"
 _OTHER_FORMATS = {
@@ -94,11 +95,12 @@ def read_file(name: str, data: bytes, entries_left: int) -> list[Part]:
         place, entries = f"statement {number}", list[BankStatementEntry]()
         if not (account := _text(element, "Acct/Id/IBAN", "Acct/Id/Othr/Id", "Acct/Id/PrtryAcct/Id")):
             raise ValueError(f"in {place}, its account (Acct) is missing; {_ADVICE}")
+        account = _compact(account)
         try:
             balances = _read_balances(element)
             for position, entry in enumerate(element.iterfind("Ntry"), 1):
                 place = f"entry {position} of statement {number}"
-                entries += _read_transfers(entry)
+                entries += _read_transfers(entry, account)
                 if len(entries) > entries_left:
                     break
         except ValueError as error:
@@ -109,7 +111,7 @@ def read_file(name: str, data: bytes, entries_left: int) -> list[Part]:
         parts.append(
             Part(
                 f"{name}, statement {number}" if len(elements) > 1 else name,
-                account.replace(" ", "").upper()[:_NAME_MAX],
+                account,
                 entries,
                 *_choose_balances(balances, entries),
                 id=_text(element, "Id"),
@@ -197,7 +199,7 @@ def _choose_balances(
     return opening, closing
 
 
-def _read_transfers(entry: _Element) -> Iterator[BankStatementEntry]:
+def _read_transfers(entry: _Element, account: str) -> Iterator[BankStatementEntry]:
     """Yield the transfers of an entry. Their amounts always add up to the amount that the bank booked."""
     if not (status := _text(entry, "Sts/Cd", "Sts/Prtry", "Sts")):
         raise ValueError("the status (Sts) is missing")
@@ -215,13 +217,16 @@ def _read_transfers(entry: _Element) -> Iterator[BankStatementEntry]:
     if whole.is_booked and not whole.booking_date:
         raise ValueError("the booking date (BookgDt) is missing")
     details = entry.findall("NtryDtls/TxDtls")
+    if not whole.is_credit or whole.is_reversal or whole.is_return or any(map(_is_return, details)):
+        names = (_text(entry, f"NtryDtls/Btch/{name}", f"NtryDtls/TxDtls/Refs/{name}") for name in _FILE_IDS)
+        whole.file_ids = " ".join(filter(None, names))[:_NAME_MAX]
     if not _is_combined(entry, whole, details):
         if details:
-            _describe(whole, details[0])
+            _describe(whole, details[0], account)
             whole.bank_reference = whole.bank_reference or _text(details[0], "Refs/AcctSvcrRef")[:_NAME_MAX]
         whole.text = whole.text or _text(entry, "AddtlNtryInf")[:_TEXT_MAX]
         yield whole
-    elif len(details) > 1 and (parts := _split(whole, details)):
+    elif len(details) > 1 and (parts := _split(whole, details, account)):
         yield from parts
     else:
         # The text of one part would have the whole amount credited to the sender of that part.
@@ -256,7 +261,7 @@ def _part_minor(detail: _Element, whole: BankStatementEntry) -> int | None:
     return next((_money(amount)[0] for amount in amounts if amount.get("Ccy") == whole.currency), None)
 
 
-def _split(whole: BankStatementEntry, details: list[_Element]) -> list[BankStatementEntry]:
+def _split(whole: BankStatementEntry, details: list[_Element], account: str) -> list[BankStatementEntry]:
     """Return the transfers that an entry combines, or nothing unless they add up to the entry."""
     parts = []
     for detail in details:
@@ -267,19 +272,29 @@ def _split(whole: BankStatementEntry, details: list[_Element]) -> list[BankState
         part.amount_minor = amount_minor
         part.is_credit = _is_credit(detail) if _text(detail, "CdtDbtInd") else whole.is_credit
         part.bank_reference = _text(detail, "Refs/AcctSvcrRef")[:_NAME_MAX] or whole.bank_reference
-        _describe(part, detail)
+        _describe(part, detail, account)
     total_minor = sum(part.amount_minor * (1 if part.is_credit == whole.is_credit else -1) for part in parts)
     return parts if total_minor == whole.amount_minor else []
 
 
-def _describe(transfer: BankStatementEntry, detail: _Element) -> None:
-    """Set the text, the counterparty and the return mark of a transfer from its TxDtls."""
+def _describe(transfer: BankStatementEntry, detail: _Element, account: str) -> None:
+    """Set the text, the counterparty, the ID and the return mark of a transfer on ``account`` from its TxDtls."""
     transfer.is_return |= _is_return(detail)
     paths = "RmtInf/Strd/CdtrRefInf/Ref", "RmtInf/Ustrd", "RmtInf/Strd/AddtlRmtInf"
     remittance = _clean(" ".join(line.text or "" for path in paths for line in detail.iterfind(path)))
     transfer.text = (remittance or _text(detail, "AddtlTxInf"))[:_TEXT_MAX]
     party = "RltdPties/Dbtr" if transfer.is_credit else "RltdPties/Cdtr"
     transfer.counterparty = _text(detail, f"{party}/Nm", f"{party}/Pty/Nm")[:_NAME_MAX]
+    if (end_to_end_id := _text(detail, "Refs/EndToEndId")) != "NOTPROVIDED":
+        transfer.end_to_end_id = end_to_end_id[:_NAME_MAX]
+    if not transfer.is_credit or transfer.is_return or transfer.is_reversal:
+        # In a return, some banks keep the roles of the original transfer, and others swap them.
+        ibans = (_compact(_text(detail, f"RltdPties/{role}Acct/Id/IBAN")) for role in ("Cdtr", "Dbtr"))
+        transfer.counterparty_iban = next((iban for iban in ibans if iban not in ("", account)), "")
+
+
+def _compact(account: str) -> str:
+    return account.replace(" ", "").upper()[:_NAME_MAX]
 
 
 def _money(amount: _Element | None) -> tuple[int, str]:

@@ -130,7 +130,8 @@ def fingerprint(statement: BankStatement) -> str:
 def _identify(entry: BankStatementEntry) -> str:
     money = entry.amount_minor, entry.currency, entry.is_credit
     texts = entry.bank_reference, entry.text, entry.counterparty
-    return json.dumps([entry.booking_date, *money, entry.is_reversal, entry.is_return, *texts])
+    order = entry.end_to_end_id, entry.counterparty_iban, entry.file_ids
+    return json.dumps([entry.booking_date, *money, entry.is_reversal, entry.is_return, *texts, *order])
 
 
 def closing_part(statement: BankStatement) -> StatementPart | None:

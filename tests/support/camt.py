@@ -82,3 +82,34 @@ def zip_of(files: dict[str, bytes], method: int = zipfile.ZIP_DEFLATED) -> bytes
         for name, content in files.items():
             archive.writestr(name, content)
     return buffer.getvalue()
+
+
+# -- payouts --------------------------------------------------------------------
+
+
+def _payout_details(end_to_end_id: str, iban: str, name: str) -> str:
+    parties = (name and tag("Cdtr/Nm", name)) + (iban and tag("CdtrAcct/Id/IBAN", iban))
+    return tag("Refs/EndToEndId", end_to_end_id or "NOTPROVIDED") + (parties and tag("RltdPties", parties))
+
+
+def payout_debit(day: str, amount: str, end_to_end_id: str, iban: str = "", name: str = "", text: str = "") -> str:
+    """Return the debit of one payout to the account ``iban``. ``amount`` has no sign."""
+    return booking(day, f"-{amount}", text, _payout_details(end_to_end_id, iban, name))
+
+
+def batch_debit(
+    day: str, amount: str, message_id: str = "", payment_information_id: str = "", count: int = 2
+) -> str:
+    """Return one debit for a file of ``count`` transfers, which names none of them. ``amount`` has no sign."""
+    names = (message_id and tag("MsgId", message_id)) + (
+        payment_information_id and tag("PmtInfId", payment_information_id)
+    )
+    batch = tag("NtryDtls/Btch", names + tag("NbOfTxs", str(count)))
+    return entry(batch, amount=amount, direction="DBIT", day=tag("Dt", day))
+
+
+def payout_return(
+    day: str, amount: str, end_to_end_id: str, iban: str = "", name: str = "", text: str = ""
+) -> str:
+    """Return the credit with which a payout comes back from the closed account ``iban``."""
+    return booking(day, amount, text, _payout_details(end_to_end_id, iban, name), tag("RtrInf/Rsn/Cd", "AC04"))

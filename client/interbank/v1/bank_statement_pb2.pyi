@@ -396,6 +396,9 @@ class BankStatementEntry(google.protobuf.message.Message):
     COUNTERPARTY_FIELD_NUMBER: builtins.int
     ACCOUNT_FIELD_NUMBER: builtins.int
     IS_RETURN_FIELD_NUMBER: builtins.int
+    END_TO_END_ID_FIELD_NUMBER: builtins.int
+    COUNTERPARTY_IBAN_FIELD_NUMBER: builtins.int
+    FILE_IDS_FIELD_NUMBER: builtins.int
     booking_date: builtins.str
     """The booking date, written `YYYY-MM-DD`. It may be empty if the entry is not booked."""
     amount_minor: builtins.int
@@ -422,6 +425,12 @@ class BankStatementEntry(google.protobuf.message.Message):
     """True if another mark, usually `RtrInf`, says that the entry undoes an earlier transfer. A return is treated as a
     reversal.
     """
+    end_to_end_id: builtins.str
+    """The ID that the sender gave to the transfer (`EndToEndId`), if the statement reports one."""
+    counterparty_iban: builtins.str
+    """For a debit or a return, the IBAN of the other account, if the statement reports one."""
+    file_ids: builtins.str
+    """For a debit or a return, the IDs of the file that ordered it (`MsgId` and `PmtInfId`), separated by spaces."""
     def __init__(
         self,
         *,
@@ -436,8 +445,11 @@ class BankStatementEntry(google.protobuf.message.Message):
         counterparty: builtins.str = ...,
         account: builtins.str = ...,
         is_return: builtins.bool = ...,
+        end_to_end_id: builtins.str = ...,
+        counterparty_iban: builtins.str = ...,
+        file_ids: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "bank_reference", b"bank_reference", "booking_date", b"booking_date", "counterparty", b"counterparty", "currency", b"currency", "is_booked", b"is_booked", "is_credit", b"is_credit", "is_return", b"is_return", "is_reversal", b"is_reversal", "text", b"text"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "bank_reference", b"bank_reference", "booking_date", b"booking_date", "counterparty", b"counterparty", "counterparty_iban", b"counterparty_iban", "currency", b"currency", "end_to_end_id", b"end_to_end_id", "file_ids", b"file_ids", "is_booked", b"is_booked", "is_credit", b"is_credit", "is_return", b"is_return", "is_reversal", b"is_reversal", "text", b"text"]) -> None: ...
 
 Global___BankStatementEntry: typing_extensions.TypeAlias = BankStatementEntry
 

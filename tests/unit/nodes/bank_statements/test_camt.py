@@ -9,6 +9,7 @@ from nodes.bank_statements.camt import FILE_BYTES_MAX
 from nodes.bank_statements.transfers import fingerprint
 from nodes.bank_statements.upload import read_upload
 from nodes.core.closed_loop.top_up import find_references, reference_of
+from tests.support import camt
 from tests.support.camt import REPORT, balance, detail, document, entry, file_of, money, statement, tag
 
 OTHER_IBAN = "NL91ABNA0417164300"
@@ -270,3 +271,29 @@ def test_a_text_of_very_many_words_needs_little_memory():
 def test_a_huge_file_is_refused():
     with pytest.raises(ValueError, match="too large"):
         read_bank_statement(file_of(entry()).ljust(FILE_BYTES_MAX + 1))
+
+
+def test_a_debit_and_a_return_say_which_order_and_whose_account_they_concern():
+    swapped = tag("RltdPties", tag("DbtrAcct/Id/IBAN", OTHER_IBAN) + tag("CdtrAcct/Id/IBAN", camt.IBAN))
+    found = read(
+        camt.payout_debit(camt.DAY, "5", "E1", OTHER_IBAN.lower()),
+        camt.payout_debit(camt.DAY, "5", ""),
+        camt.batch_debit(camt.DAY, "9", "M1", "P1"),
+        camt.payout_return(camt.DAY, "5", "E1", OTHER_IBAN),
+        camt.booking(camt.DAY, "5", "", swapped, RETURNED),
+        camt.booking(camt.DAY, "5", "A top-up's IBAN is not needed", swapped),
+    )
+    assert [(it.end_to_end_id, it.counterparty_iban, it.file_ids) for it in found] == [
+        ("E1", OTHER_IBAN, ""),
+        ("", "", ""),
+        ("", "", "M1 P1"),
+        ("E1", OTHER_IBAN, ""),
+        ("", OTHER_IBAN, ""),
+        ("", "", ""),
+    ]
+
+
+def test_the_fingerprint_covers_what_marks_a_payout():
+    debits = [camt.payout_debit(camt.DAY, "5", *it) for it in (("E1", ""), ("E2", ""), ("E1", OTHER_IBAN))]
+    debits += [camt.batch_debit(camt.DAY, "5", message_id) for message_id in ("M1", "M2")]
+    assert len({fingerprint(read_bank_statement(file_of(debit))) for debit in debits}) == len(debits)
