@@ -29,6 +29,7 @@ from interbank.v1 import (
     passkey_pb2_grpc,
     payment_pb2,
     payment_pb2_grpc,
+    payout_pb2_grpc,
     proposal_pb2,
     proposal_pb2_grpc,
     reconciliation_pb2_grpc,
@@ -105,6 +106,7 @@ class Stubs:
         self.activation = activation_pb2_grpc.ActivationServiceStub(channel)
         self.passkeys = passkey_pb2_grpc.PasskeyServiceStub(channel)
         self.settlement = settlement_pb2_grpc.SettlementServiceStub(channel)
+        self.payouts = payout_pb2_grpc.PayoutServiceStub(channel)
         self.reconciliation = reconciliation_pb2_grpc.ReconciliationServiceStub(channel)
         self.proposals = proposal_pb2_grpc.ProposalServiceStub(channel)
         self.files = file_pb2_grpc.FileServiceStub(channel)

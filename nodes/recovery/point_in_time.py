@@ -66,6 +66,7 @@ from nodes.storage.gateway_tables import (
     with_serial,
 )
 from nodes.storage.interface import Database, GatewayStore
+from nodes.storage.payout_tables import PAYOUT, PAYOUT_DESTINATION, PAYOUT_RUN
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import DISPLAY_NAME, PasswordRow, RegistryWrites
 
@@ -474,6 +475,7 @@ TABLE_RULES: Mapping[str, Source | Callable[[_Histories, str], Awaitable[None]]]
     WEBHOOK_ENDPOINT: _take_endpoints_back,
     **dict.fromkeys((REAL_ACCOUNT, CORRECTION), _keep_if_saved_in_time),
     BANK_TRANSFER: _take_transfers_back,
+    **dict.fromkeys((PAYOUT_DESTINATION, PAYOUT_RUN, PAYOUT), _keep_if_saved_in_time),
     TRUNCATION: _add_truncation,  # Only a recovery writes this table, so all of its rows are kept.
 }
 """How each table of the gateway goes back. The functions run after the last decision and the users are written.

@@ -30,6 +30,7 @@ from interbank.v1 import (
     funding_pb2_grpc,
     operator_pb2,
     operator_pb2_grpc,
+    payout_pb2_grpc,
     reconciliation_pb2,
     reconciliation_pb2_grpc,
     settlement_pb2,
@@ -73,6 +74,7 @@ class AdminClient(Connection):
         self._api_keys = api_key_pb2_grpc.ApiKeyAdminServiceStub(self._channel)
         self._audit = audit_pb2_grpc.AuditServiceStub(self._channel)
         self._settlement = settlement_pb2_grpc.SettlementServiceStub(self._channel)
+        self._payouts = payout_pb2_grpc.PayoutServiceStub(self._channel)
         self._reconciliation = reconciliation_pb2_grpc.ReconciliationServiceStub(self._channel)
         self._operator = operator_pb2_grpc.OperatorServiceStub(self._channel)
         self._bank = bank_pb2_grpc.BankServiceStub(self._channel)

@@ -1,11 +1,12 @@
 """Finds what has become of the rows of a batch of deposits or withdrawals.
 
 A decline is final for its payment ID, so a row needs a new ID for each attempt. The IDs form a `Series`: they
-share their first 12 bytes, and end with the attempt's number. There are two kinds of series:
+share their first 12 bytes, and end with the attempt's number. There are three kinds of series:
 
     the series of   is derived from                                and commits
     a row ID        that row ID alone                              at most once
     an account      the account, and the batch's kind and key      once for each of the account's rows
+    a payout        the payout's ID, and the kind                  at most once
 
 Earlier releases have used the same IDs, so the derivation must never change.
 """
@@ -15,9 +16,10 @@ from functools import partial
 from operator import attrgetter
 
 from interbank.payment_files import file_payment_id
+from nodes.core.closed_loop.payouts import first_payment_id
 from nodes.core.kinds import FUNDING
 from nodes.core.models import BY_OPERATOR, PAYMENT_ID_BYTES, Decision, Kind
-from nodes.core.validation import parse_payment_id
+from nodes.core.validation import format_payment_id, parse_payment_id
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.storage.interface import GatewayStore
@@ -54,6 +56,16 @@ class Series:
     def of_account(cls, account: str, kind: Kind, key: str) -> "Series":
         """Return the series of an account's rows without row IDs. ``key`` is the batch's key, as a payment ID."""
         return cls(file_payment_id(account, f"{kind.name} {key}", 0))
+
+    @classmethod
+    def of_payout(cls, payout_id: str, kind: Kind = Kind.WITHDRAWAL) -> "Series":
+        """Return the series of a payout's withdrawal, or of the deposit that puts it back.
+
+        The two share their prefix, so load them separately.
+        """
+        series = cls(format_payment_id(first_payment_id(payout_id, kind)))
+        series.last_id = series.first_id[:-2] + b"\xff\xff"
+        return series
 
     def next_id(self) -> bytes:
         """Return the first ID that has no decision.

@@ -8,7 +8,7 @@ not repeat a decline, and when it is finished, it leaves out the rows that have 
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain
 
@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from interbank.money import format_money
 from nodes.core.closed_loop.batches import Batch, Row, account_of, is_final_decline
+from nodes.core.closed_loop.payouts import Payout
 from nodes.core.coordinator import Decided, IdempotencyConflict, RecordConflict
 from nodes.core.models import BY_OPERATOR, Decision, Kind, Transaction
 from nodes.gateway.batch import GatewayState, ReadState
@@ -65,21 +66,39 @@ class Funder:
         assert all(row.row_id for row in rows)
         orders = {row.row_id: parse_row(kind, row, self._currency, actor) for row in reversed(rows)}
         series = {row.row_id: Series.of_row_id(row.row_id) for row in rows}
+        by_hand = await find_made_by_hand(self._engine, kind, map(Series.of_row_id, chain(series, others)))
+        decided = await self._commit_once(series, orders, by_hand)
+        return [decided[row.row_id] for row in rows]
+
+    async def order_payouts(
+        self, kind: Kind, payouts: Sequence[Payout], reason: str, actor: str
+    ) -> list[Decision]:
+        """Like `order`, for the withdrawals of stored payouts, or for the deposits that put them back."""
+        orders = {
+            it.id: parse_row(kind, Row(it.account, it.amount_minor, reason), self._currency, actor)
+            for it in payouts
+        }
+        decided = await self._commit_once({key: Series.of_payout(key, kind) for key in orders}, orders, ())
+        return [decided[payout.id] for payout in payouts]
+
+    async def _commit_once(
+        self, series: Mapping[str, Series], orders: Mapping[str, Transaction], by_hand: Container[_Effect]
+    ) -> dict[str, Decision]:
+        """Attempt each order whose series has no commit, and return the commit or the decline of each."""
         decided: dict[str, Decision] = {}
 
-        async def complete(row_id: str) -> None:
-            while row_id not in decided:
-                earlier = series[row_id].outcome()
+        async def complete(key: str) -> None:
+            while key not in decided:
+                earlier = series[key].outcome()
                 if earlier and earlier.is_committed:
-                    decided[row_id] = earlier
-                elif decision := await self._attempt(series[row_id], orders[row_id], by_hand):
-                    decided[row_id] = decision
+                    decided[key] = earlier
+                elif decision := await self._attempt(series[key], orders[key], by_hand):
+                    decided[key] = decision
 
         await self._require_records()
         await read_series(self._engine, series.values())
-        by_hand = await find_made_by_hand(self._engine, kind, map(Series.of_row_id, chain(series, others)))
-        await _run_all([partial(complete, row_id) for row_id in series])
-        return [decided[row.row_id] for row in rows]
+        await _run_all([partial(complete, key) for key in series])
+        return decided
 
     async def run(self, batch: Batch, actor: str) -> None:
         """Order the rows of a batch that are left, and record their progress in the batch. Raises as `order` does.

@@ -1,0 +1,267 @@
+"""The records of payouts, which are withdrawals whose money the operator transfers to their owners' real accounts.
+
+A `PayoutRun` is planned, started and then sealed. It yields one file for the real bank, with one transfer for each
+`Payout` whose money has been withdrawn. A payout is committed before its withdrawal is ordered, and the payment ID
+of that withdrawal contains the payout's ID.
+
+IBANs and holders are personal data that can be erased, so they must stay out of the hash chain and the logs.
+Dates are written ``YYYY-MM-DD``.
+"""
+
+import re
+from enum import IntEnum, IntFlag
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from nodes.core.models import Kind, Record
+
+PAYOUT_ID_BYTES = 12
+_MARKERS = {Kind.WITHDRAWAL: b"\x9a\x70", Kind.DEPOSIT: b"\x9a\x71"}
+"""The bytes after the payout's ID in the payment IDs of its withdrawal, and of the deposit that puts it back."""
+_END_TO_END_PREFIX = "PAYOUT"
+_END_TO_END_ID = re.compile(rf"{_END_TO_END_PREFIX}([0-9A-F]{{{2 * PAYOUT_ID_BYTES}}})")
+
+
+class DestinationSource(IntEnum):
+    """Who has entered a destination."""
+
+    MEMBER = 1
+    STAFF = 2
+
+
+class PayoutDestination(Record, frozen=True):
+    """The real account to which a user is paid out."""
+
+    user: str
+    iban: str
+    holder: str
+    """The account holder's name, as it was entered."""
+    source: DestinationSource
+    set_at_us: int
+    set_by: str
+    bank: str
+    """The bank of the user's account that is paid out."""
+    is_changed: bool = False
+    """Whether it has replaced another IBAN."""
+    requested_at_us: int = 0
+    """When the member asked for her balance, or 0 if she has no open request."""
+
+
+class PayoutRun(Record, frozen=True):
+    """The payouts that one proposal approves, and that one file orders from the real account of ``bank``."""
+
+    id: str
+    bank: str
+    window: int
+    """The closed window whose stalls are paid, or 0 for the members who have asked and the leavers who are owed."""
+    currency: str
+    planned_at_us: int
+    planned_by: str
+    payout_count: int = 0
+    """The number of planned payouts. It is 0 until all of them are stored, and such a run cannot be started."""
+    started_at_us: int = 0
+    started_by: str = ""
+    sealed_at_us: int = 0
+    """When every payout had been withdrawn or left out, which fixes the content of the file."""
+    message_id: str = ""
+    debtor_name: str = ""
+    debtor_iban: str = ""
+    pain_version: str = ""
+    """The version of pain.001, such as ``09``, or empty if the run has no file."""
+    file_digest: str = ""
+    sealed_timeline: int = 0
+    sealed_serial: int = 0
+    """With ``sealed_timeline``, the `nodes.core.history.records.LogPosition` of the commit that sealed the run."""
+    downloads: str = ""
+    """See `downloads_of`."""
+
+
+class Download(NamedTuple):
+    """One download of a run's file."""
+
+    at_us: int
+    actor: str
+
+
+def downloads_of(run: PayoutRun) -> list[Download]:
+    """Return the downloads of a run's file, oldest first."""
+    lines = (line.split(" ", 1) for line in run.downloads.splitlines())
+    return [Download(int(at_us), actor) for at_us, actor in lines]
+
+
+def with_download(run: PayoutRun, download: Download) -> PayoutRun:
+    """Return the run with one more download. The actor must be a single line."""
+    return replace(run, downloads=f"{run.downloads}{download.at_us} {download.actor}\n")
+
+
+class Note(IntFlag):
+    """What is unusual about a payout. The number in payout.proto is the position of the bit, counted from 1."""
+
+    CHANGED_IBAN = 1
+    SHARED_IBAN = 2
+    LARGE_AMOUNT = 4
+    OTHER_HOLDER = 8
+    TRANSLITERATED = 16
+    ENTERED_BY_STAFF = 32
+    SET_BY_PROPOSER = 64
+    LOGIN_CHANGED = 128
+
+
+class LeftOut(IntEnum):
+    """Why an account is not planned, or why a planned payout has moved no money."""
+
+    NONE = 0
+    NO_IBAN = 1
+    DESTINATION_CHANGED = 2
+    REQUEST_ENDED = 3
+    OWED_LESS = 4
+    DECLINED = 5
+    NOTHING_OWED = 6
+    INACTIVE = 7
+    CASHIER = 8
+    EXCLUDED = 9
+    IN_ANOTHER_RUN = 10
+    RUN_FULL = 11
+
+
+class PayoutResolution(IntEnum):
+    """What staff have decided about a payout."""
+
+    NONE = 0
+    PUT_BACK = 1
+    PAID_BY_HAND = 2
+    BANK_PAID = 3
+    BANK_DID_NOT_PAY = 4
+    OWED_AGAIN = 5
+    """It was to be put back, but its account is closed."""
+
+
+class PayoutState(IntEnum):
+    """See `state_of`, and the descriptions in payout.proto."""
+
+    PLANNED = 1
+    LEFT_OUT = 2
+    OWED = 3
+    OPEN = 4
+    SENT = 5
+    RETURNED = 6
+    PUT_BACK = 7
+    PAID_BY_HAND = 8
+    REPLACED = 9
+    IN_DOUBT = 10
+
+
+UNSETTLED = PayoutState.OWED, PayoutState.OPEN, PayoutState.RETURNED, PayoutState.IN_DOUBT
+"""The states in which the money has left the wallet, and is not known to have reached its owner."""
+
+
+class Payout(Record, frozen=True):
+    """One transfer to the owner of the account ``user@bank``."""
+
+    id: str
+    """See `new_payout_id`."""
+    run_id: str
+    """Empty for a leaver's claim, which a later run replaces with a payout of its own."""
+    user: str
+    bank: str
+    amount_minor: int
+    created_at_us: int
+    iban: str = ""
+    holder: str = ""
+    """The holder's name as it appears in the file."""
+    notes: int = 0
+    """The bits of `Note`."""
+    requested_at_us: int = 0
+    """The time of the member's request that this payout answers, or 0."""
+    withdrawal_id: str = ""
+    """The payment ID of the committed withdrawal, as a UUID."""
+    withdrawn_sequence: int = 0
+    withdrawn_at_us: int = 0
+    left_out: LeftOut = LeftOut.NONE
+    replaces: str = ""
+    """The owed payout whose withdrawal this one takes over when its run starts."""
+    replaced_by: str = ""
+    sent_date: str = ""
+    sent_entry_id: str = ""
+    """The ID of the `nodes.core.closed_loop.bank_transfers.BankTransfer` that shows the debit."""
+    returned_date: str = ""
+    return_entry_id: str = ""
+    resolution: PayoutResolution = PayoutResolution.NONE
+    resolved_at_us: int = 0
+    resolved_by: str = ""
+    resolved_sequence: int = 0
+    is_cash: bool = False
+    """Whether it was paid by hand in cash."""
+    is_in_doubt: bool = False
+    """Whether a step back in time has left it unknown if the bank has paid."""
+    is_erased: bool = False
+    indexed_state: int = 0
+    """The result of `state_of` when the payout was saved. It exists only for the database's indexes."""
+
+    @property
+    def account(self) -> str:
+        """The account that is paid out, written ``user@BANK``."""
+        return f"{self.user}@{self.bank}"
+
+
+_RESOLVED_STATES = {
+    PayoutResolution.PUT_BACK: PayoutState.PUT_BACK,
+    PayoutResolution.PAID_BY_HAND: PayoutState.PAID_BY_HAND,
+    PayoutResolution.BANK_DID_NOT_PAY: PayoutState.PUT_BACK,
+    PayoutResolution.OWED_AGAIN: PayoutState.OWED,
+}
+
+
+def state_of(payout: Payout) -> PayoutState:
+    """Return the state of a payout. After a crash, a planned one may have a withdrawal that it does not show yet."""
+    if payout.replaced_by:
+        return PayoutState.REPLACED
+    if payout.resolution in _RESOLVED_STATES:
+        return _RESOLVED_STATES[payout.resolution]
+    if payout.is_in_doubt and not payout.resolution:
+        return PayoutState.IN_DOUBT
+    if payout.left_out:
+        return PayoutState.LEFT_OUT
+    if payout.returned_date:
+        return PayoutState.RETURNED
+    if payout.sent_date or payout.resolution is PayoutResolution.BANK_PAID:
+        return PayoutState.SENT
+    if not payout.withdrawal_id:
+        return PayoutState.PLANNED
+    return PayoutState.OPEN if payout.run_id else PayoutState.OWED
+
+
+def new_payout_id(entropy: bytes) -> str:
+    """Return 24 hexadecimal digits that begin a version 8 UUID, from at least `PAYOUT_ID_BYTES` random bytes."""
+    prefix = bytearray(entropy[:PAYOUT_ID_BYTES])
+    prefix[6], prefix[8] = prefix[6] & 0x0F | 0x80, prefix[8] & 0x3F | 0x80
+    return prefix.hex()
+
+
+def first_payment_id(payout_id: str, kind: Kind = Kind.WITHDRAWAL) -> bytes:
+    """Return the ID of the first attempt at a payout's withdrawal, or at the deposit that puts it back."""
+    return bytes.fromhex(payout_id) + _MARKERS[kind] + bytes(2)
+
+
+def payout_id_of(payment_id: bytes, kind: Kind = Kind.WITHDRAWAL) -> str:
+    """Return the payout whose withdrawal, or whose deposit, has this payment ID, or else an empty string."""
+    prefix = payment_id[:PAYOUT_ID_BYTES]
+    is_marked = payment_id[PAYOUT_ID_BYTES:-2] == _MARKERS[kind] and new_payout_id(prefix) == prefix.hex()
+    return prefix.hex() if is_marked else ""
+
+
+def is_reserved_for_payouts(payment_id: bytes) -> bool:
+    """Return whether only a payout may use this payment ID."""
+    return any(payout_id_of(payment_id, kind) for kind in _MARKERS)
+
+
+def end_to_end_id(payout_id: str) -> str:
+    """Return the 30 letters and digits that identify a payout's transfer at the real bank."""
+    return _END_TO_END_PREFIX + payout_id.upper()
+
+
+def find_payout_id(text: str) -> str:
+    """Return the payout whose `end_to_end_id` is in a text, even if spaces divide it, or else an empty string."""
+    found = _END_TO_END_ID.search("".join(text.split()).upper())
+    return found[1].lower() if found else ""

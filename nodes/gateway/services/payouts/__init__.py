@@ -1,0 +1,1 @@
+"""Pays out stalls and members to their real bank accounts (`nodes.core.closed_loop.payouts`)."""

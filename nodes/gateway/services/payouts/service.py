@@ -1,0 +1,101 @@
+"""Serves payout.proto. The other modules of this package do the work."""
+
+from collections.abc import Callable
+
+from interbank.v1 import payout_pb2 as pb
+from interbank.v1 import payout_pb2_grpc
+from nodes.gateway.access import Access
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.services.bulk_funding.funder import Funder
+from nodes.gateway.services.payments.submitter import Submitter
+from nodes.rpc.context import Context
+
+
+class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
+    """Implements payout.proto for one term of leadership. ``note_change`` is called when the books have changed."""
+
+    def __init__(
+        self,
+        engine: PaymentEngine,
+        audit: PaymentAuditLog,
+        access: Access,
+        submitter: Submitter,
+        note_change: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._engine = engine
+        self._audit = audit
+        self._access = access
+        self._submitter = submitter
+        self._funder = Funder(engine, submitter, access.currency)
+        self._note_change = note_change
+
+    async def GetPayoutStatus(
+        self, request: pb.GetPayoutStatusRequest, context: Context
+    ) -> pb.GetPayoutStatusResponse:
+        """Return the caller's destination."""
+        raise NotImplementedError
+
+    async def RequestPayout(self, request: pb.RequestPayoutRequest, context: Context) -> pb.RequestPayoutResponse:
+        """Ask for the caller's balance to be paid to her IBAN by the next run."""
+        raise NotImplementedError
+
+    async def CancelPayoutRequest(
+        self, request: pb.CancelPayoutRequestRequest, context: Context
+    ) -> pb.CancelPayoutRequestResponse:
+        """Withdraw the caller's open request."""
+        raise NotImplementedError
+
+    async def GetPayoutDestination(
+        self, request: pb.GetPayoutDestinationRequest, context: Context
+    ) -> pb.GetPayoutDestinationResponse:
+        """Return the destination of a user."""
+        raise NotImplementedError
+
+    async def SetPayoutDestination(
+        self, request: pb.SetPayoutDestinationRequest, context: Context
+    ) -> pb.SetPayoutDestinationResponse:
+        """Set the destination of a stall."""
+        raise NotImplementedError
+
+    async def PreviewPayoutRun(
+        self, request: pb.PreviewPayoutRunRequest, context: Context
+    ) -> pb.PreviewPayoutRunResponse:
+        """Return whom a run would pay."""
+        raise NotImplementedError
+
+    async def PlanPayoutRun(self, request: pb.PlanPayoutRunRequest, context: Context) -> pb.PlanPayoutRunResponse:
+        """Store what `PreviewPayoutRun` returns as a planned run."""
+        raise NotImplementedError
+
+    async def StartPayoutRun(
+        self, request: pb.StartPayoutRunRequest, context: Context
+    ) -> pb.StartPayoutRunResponse:
+        """Withdraw the planned amounts."""
+        raise NotImplementedError
+
+    async def ListPayoutRuns(
+        self, request: pb.ListPayoutRunsRequest, context: Context
+    ) -> pb.ListPayoutRunsResponse:
+        """Return a page of the runs."""
+        raise NotImplementedError
+
+    async def GetPayoutRun(self, request: pb.GetPayoutRunRequest, context: Context) -> pb.GetPayoutRunResponse:
+        """Return one run."""
+        raise NotImplementedError
+
+    async def ListPayouts(self, request: pb.ListPayoutsRequest, context: Context) -> pb.ListPayoutsResponse:
+        """Return a page of up to 1,000 payouts that match every filter."""
+        raise NotImplementedError
+
+    async def DownloadPayoutFile(
+        self, request: pb.DownloadPayoutFileRequest, context: Context
+    ) -> pb.DownloadPayoutFileResponse:
+        """Record a download."""
+        raise NotImplementedError
+
+    async def ResolvePayouts(
+        self, request: pb.ResolvePayoutsRequest, context: Context
+    ) -> pb.ResolvePayoutsResponse:
+        """Record what has become of payouts that the bank has rejected or returned."""
+        raise NotImplementedError
