@@ -500,6 +500,7 @@ class PayoutRun(google.protobuf.message.Message):
     PAIN_VERSION_FIELD_NUMBER: builtins.int
     DOWNLOADS_FIELD_NUMBER: builtins.int
     TOTALS_FIELD_NUMBER: builtins.int
+    FILE_DIGEST_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The run's ID."""
     bank: builtins.str
@@ -522,6 +523,8 @@ class PayoutRun(google.protobuf.message.Message):
     """The version of pain.001, such as `09`. It is empty if the run has no file, because the currency is not the
     euro or the bank has no IBAN.
     """
+    file_digest: builtins.str
+    """The SHA-256 hash of the file in hexadecimal, once the run is sealed."""
     @property
     def planned_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """When it was planned."""
@@ -560,9 +563,10 @@ class PayoutRun(google.protobuf.message.Message):
         pain_version: builtins.str = ...,
         downloads: collections.abc.Iterable[Global___PayoutDownload] | None = ...,
         totals: collections.abc.Iterable[Global___PayoutTotal] | None = ...,
+        file_digest: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["planned_at", b"planned_at", "sealed_at", b"sealed_at", "started_at", b"started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "currency", b"currency", "debtor_iban", b"debtor_iban", "debtor_name", b"debtor_name", "downloads", b"downloads", "id", b"id", "message_id", b"message_id", "pain_version", b"pain_version", "planned_at", b"planned_at", "planned_by", b"planned_by", "sealed_at", b"sealed_at", "started_at", b"started_at", "state", b"state", "totals", b"totals", "window", b"window"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "currency", b"currency", "debtor_iban", b"debtor_iban", "debtor_name", b"debtor_name", "downloads", b"downloads", "file_digest", b"file_digest", "id", b"id", "message_id", b"message_id", "pain_version", b"pain_version", "planned_at", b"planned_at", "planned_by", b"planned_by", "sealed_at", b"sealed_at", "started_at", b"started_at", "state", b"state", "totals", b"totals", "window", b"window"]) -> None: ...
 
 Global___PayoutRun: typing_extensions.TypeAlias = PayoutRun
 

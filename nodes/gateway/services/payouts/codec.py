@@ -93,6 +93,7 @@ def run_to_proto(run: PayoutRun, totals: Mapping[PayoutState, tuple[int, int]]) 
         debtor_name=run.debtor_name,
         debtor_iban=run.debtor_iban,
         pain_version=run.pain_version,
+        file_digest=run.file_digest,
         downloads=downloads_to_proto(run),
         totals=[
             pb.PayoutTotal(state=_number(key), count=count, amount_minor=sum_minor)
