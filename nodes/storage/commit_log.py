@@ -358,6 +358,11 @@ def read_starts(folder: Path, timeline: int, key: bytes | None) -> Iterator[tupl
             yield file, start
 
 
+def read_end(folder: Path, key: bytes | None) -> LogPosition:
+    """Return the end of the newest authentic timeline, which is timeline 0 if there is none. Raises OSError."""
+    return _find_end(folder, find_timeline(folder, key), key).position
+
+
 def list_set_aside(folder: Path) -> list[Path]:
     """Return the directories into which a gateway has moved segments that it did not continue."""
     return sorted(folder.glob("set-aside-*"))

@@ -107,8 +107,7 @@ class LogFiles:
 
     def find_end(self) -> LogPosition:
         """Return the end of the newest authentic timeline, which is timeline 0 if there is none."""
-        folder = self._location.folder
-        return LogWriter(folder, find_timeline(folder, self._key), self._key).end
+        return read_end(self._location.folder, self._key)
 
     def prune(self, horizon: Horizon, end: LogPosition) -> int | None:
         """Run `delete_oldest_segment`. This needs no lock, because no writer returns to such a segment."""
