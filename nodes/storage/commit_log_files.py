@@ -11,7 +11,7 @@ from nodes.common.errors import ConfigError
 from nodes.common.files import atomic_write
 from nodes.common.location import LogLocation
 from nodes.core.history.records import LogPosition
-from nodes.storage.commit_log import HeadFile, LogWriter, find_timeline, recorded_positions
+from nodes.storage.commit_log import HeadFile, LogWriter, read_end, recorded_positions
 from nodes.storage.log_retention import Horizon, delete_oldest_segment
 
 _LOCK_WAIT_S = 1.0

@@ -30,6 +30,7 @@ from interbank.v1 import (
     funding_pb2_grpc,
     operator_pb2,
     operator_pb2_grpc,
+    payout_pb2,
     payout_pb2_grpc,
     reconciliation_pb2,
     reconciliation_pb2_grpc,
@@ -49,6 +50,8 @@ _RECONCILE_TIMEOUT_S = 3600.0
 """The bank reads every transfer that it has ever made, and gives up on a ledger that stops answering."""
 _PREVIEW_TIMEOUT_S = 3600.0
 """The gateway reads every earlier deposit or withdrawal."""
+_PAYOUT_TIMEOUT_S = 900.0
+"""The gateway moves the money of up to 5,000 accounts, and lets payments go first."""
 _MANDATES_PAGE = 200
 _FAILOVER_PAUSES_S = 0.5, 1.0, 1.5
 """Between the attempts of a call to a node with replicas, which is unavailable while its leader changes."""
@@ -126,6 +129,10 @@ class AdminClient(Connection):
     def record_backup(self, request: operator_pb2.RecordBackupRequest) -> None:
         """Tell the gateway that a backup has been completed."""
         self._call(lambda: self._operator.RecordBackup, request)
+
+    def record_shipment(self, request: payout_pb2.RecordShipmentRequest) -> None:
+        """Tell the gateway how much of its commit log is off site."""
+        self._call(lambda: self._payouts.RecordShipment, request)
 
     def readmit_bank(self, bank: str, actor: str, reason: str) -> operator_pb2.ReadmitBankResponse:
         """Have the gateway accept a bank's rebuilt ledger, unless its totals differ. It is safe to repeat."""
@@ -237,6 +244,54 @@ class AdminClient(Connection):
     ) -> bank_statement_pb2.ImportStatementResponse:
         """Record a bank statement's transfers, and credit the matched ones. It is safe to repeat."""
         return self._call(lambda: self._bank_statements.ImportStatement, request, timeout=deadlines.slow_call_s)
+
+    def preview_payout_run(
+        self, request: payout_pb2.PreviewPayoutRunRequest
+    ) -> payout_pb2.PreviewPayoutRunResponse:
+        """Return whom a payout run would pay, and whom it would leave out."""
+        return self._call(lambda: self._payouts.PreviewPayoutRun, request, timeout=deadlines.slow_call_s)
+
+    def plan_payout_run(self, request: payout_pb2.PlanPayoutRunRequest) -> payout_pb2.PayoutRun:
+        """Store a payout run, which moves no money until it is started."""
+        return self._call(lambda: self._payouts.PlanPayoutRun, request, timeout=deadlines.slow_call_s).run
+
+    def start_payout_run(self, run_id: str, actor: str) -> payout_pb2.PayoutRun:
+        """Withdraw the amounts of a payout run, and seal it. It is safe to repeat."""
+        request = payout_pb2.StartPayoutRunRequest(run_id=run_id, actor=actor)
+        return self._call(lambda: self._payouts.StartPayoutRun, request, timeout=_PAYOUT_TIMEOUT_S).run
+
+    def get_payout_run(self, run_id: str) -> payout_pb2.PayoutRun:
+        """Return one payout run."""
+        return self._call(lambda: self._payouts.GetPayoutRun, payout_pb2.GetPayoutRunRequest(run_id=run_id)).run
+
+    def list_payout_runs(self) -> Iterator[payout_pb2.PayoutRun]:
+        """Yield the payout runs, newest first."""
+        request = payout_pb2.ListPayoutRunsRequest()
+        while True:
+            page = self._call(lambda: self._payouts.ListPayoutRuns, request, timeout=deadlines.slow_call_s)
+            yield from page.runs
+            if not page.next_page_token:
+                return
+            request.page_token = page.next_page_token
+
+    def list_payouts(self, **filters: Any) -> Iterator[payout_pb2.Payout]:
+        """Yield the payouts from all pages. ``filters`` are fields of `ListPayoutsRequest`."""
+        request = payout_pb2.ListPayoutsRequest(**filters)
+        while True:
+            page = self._call(lambda: self._payouts.ListPayouts, request, timeout=deadlines.slow_call_s)
+            yield from page.payouts
+            if not page.next_page_token:
+                return
+            request.page_token = page.next_page_token
+
+    def download_payout_file(self, run_id: str, actor: str) -> payout_pb2.DownloadPayoutFileResponse:
+        """Record a download, and return the file of a payout run."""
+        request = payout_pb2.DownloadPayoutFileRequest(run_id=run_id, actor=actor)
+        return self._call(lambda: self._payouts.DownloadPayoutFile, request, timeout=deadlines.slow_call_s)
+
+    def resolve_payouts(self, request: payout_pb2.ResolvePayoutsRequest) -> payout_pb2.ResolvePayoutsResponse:
+        """Record what has become of payouts that the bank has not sent. It is safe to repeat."""
+        return self._call(lambda: self._payouts.ResolvePayouts, request, timeout=_PAYOUT_TIMEOUT_S)
 
     def void_authorization(
         self, request: account_pb2.VoidAuthorizationRequest

@@ -10,6 +10,7 @@ serial number, and its host names the cluster directory.
   has been silent since the recovery and for `_SILENCE_S`, which never happens to a copy of a running cluster.
 - A daily check reads a share of the data. It never gets past a damaged share, so its warning lasts as long as the
   damage, and no snapshot is deleted meanwhile.
+- The gateway is told how far a recovery from the repository would reach, because payout files wait for that.
 """
 
 import json
@@ -23,13 +24,17 @@ from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
+from interbank import ClientError
+from interbank.v1.payout_pb2 import RecordShipmentRequest
 from nodes.common.errors import CommandError
 from nodes.common.hung_disk import within_timeout
 from nodes.common.lock import file_lock, is_held
+from nodes.control.client import is_responding
 from nodes.core.process_names import GATEWAY
 from nodes.recovery.manifest import Backup, find_backups
 from nodes.recovery.replay import Heads
-from nodes.storage.commit_log import list_timelines
+from nodes.storage.commit_log import NO_SERIAL, list_timelines, read_end
+from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.storage.recovery_risks import explain_unknown_address, list_recovery_risks
 from orchestrator.backup.log_gap import explain_gap, locate_logs
 from orchestrator.backup.restic import (
@@ -91,15 +96,37 @@ def ship(
         ensure_offsite_keys(config)
         shipment = _Shipment(config)
         shipment.open(init=init, take_over=take_over)
+        members = [member.name for member in config.members_of(GATEWAY)]
+        end = _read_log_end(config.folder, logs, members)  # The snapshot is made later, so it reaches as far.
         try:
             # The backups go first, because the log may no longer reach back to those that were shipped before.
             shipment.send_backups(backups)
         finally:
-            shipment.send_log(logs, [member.name for member in config.members_of(GATEWAY)])
+            shipment.send_log(logs, members)
+        if end and shipment.record.has_backup and not (shipment.record.log_gap or shipment.record.check_error):
+            _announce(config, end)
         shipment.maintain(reads_all=check)
         unsaved_s = time.time()
         shipment.update(done_s=unsaved_s, unsaved_keys_s=unsaved_s if unsaved_keys_warning(config.folder) else 0.0)
         return shipment.record
+
+
+def _read_log_end(folder: ClusterFolder, root: Path, members: list[str]) -> RecordShipmentRequest | None:
+    """Return how far the longest of the replicas' logs reaches, or None if no log is readable and complete."""
+    key, ends = read_hmac_key(folder, folder.commit_log_key) or b"", []
+    for name in members:
+        with suppress(OSError):  # The shipment reports a log that cannot be read.
+            end = within_timeout(root, partial(read_end, root / name, key))
+            ends.append((end.timeline, end.serial))
+    timeline, serial = max(ends, default=(0, NO_SERIAL))
+    return None if serial == NO_SERIAL else RecordShipmentRequest(timeline=timeline, serial=serial)
+
+
+def _announce(config: ClusterConfig, end: RecordShipmentRequest) -> None:
+    if config.deployment or is_responding(config.folder.control_socket):
+        # The shipment is good even if the gateway is down, and the next one tells it again.
+        with suppress(ClientError), connect_gateway(config) as gateway:
+            gateway.record_shipment(end)
 
 
 def _count_due_shares(read_s: float, now_s: float) -> int:

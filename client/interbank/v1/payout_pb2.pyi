@@ -1135,6 +1135,40 @@ class DownloadPayoutFileResponse(google.protobuf.message.Message):
 Global___DownloadPayoutFileResponse: typing_extensions.TypeAlias = DownloadPayoutFileResponse
 
 @typing.final
+class RecordShipmentRequest(google.protobuf.message.Message):
+    """The request message of `RecordShipment`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TIMELINE_FIELD_NUMBER: builtins.int
+    SERIAL_FIELD_NUMBER: builtins.int
+    timeline: builtins.int
+    """The timeline of the shipped commit log."""
+    serial: builtins.int
+    """The serial number at its end, which counts the commits that have changed data outside the hash chain."""
+    def __init__(
+        self,
+        *,
+        timeline: builtins.int = ...,
+        serial: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["serial", b"serial", "timeline", b"timeline"]) -> None: ...
+
+Global___RecordShipmentRequest: typing_extensions.TypeAlias = RecordShipmentRequest
+
+@typing.final
+class RecordShipmentResponse(google.protobuf.message.Message):
+    """The response message of `RecordShipment`. It has no fields."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+Global___RecordShipmentResponse: typing_extensions.TypeAlias = RecordShipmentResponse
+
+@typing.final
 class ResolvePayoutsRequest(google.protobuf.message.Message):
     """The request message of `ResolvePayouts`."""
 

@@ -99,6 +99,11 @@ class PayoutServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_payout__pb2.DownloadPayoutFileRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_payout__pb2.DownloadPayoutFileResponse.FromString,
                 _registered_method=True)
+        self.RecordShipment = channel.unary_unary(
+                '/interbank.v1.PayoutService/RecordShipment',
+                request_serializer=interbank_dot_v1_dot_payout__pb2.RecordShipmentRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_payout__pb2.RecordShipmentResponse.FromString,
+                _registered_method=True)
         self.ResolvePayouts = channel.unary_unary(
                 '/interbank.v1.PayoutService/ResolvePayouts',
                 request_serializer=interbank_dot_v1_dot_payout__pb2.ResolvePayoutsRequest.SerializeToString,
@@ -211,7 +216,26 @@ class PayoutServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DownloadPayoutFile(self, request, context):
-        """Records a download, and returns the pain.001 file of a sealed run. Every download returns the same bytes.
+        """Records a download, and returns the pain.001 file of a sealed run. Every download returns the same bytes. For
+        a run without a file, whose transfers are made from its spreadsheet, the content is empty.
+
+        Errors:
+
+        - `NOT_FOUND`: the run does not exist.
+        - `FAILED_PRECONDITION`: the run is not sealed, or has no transfer. With the reason `FILE_OBSOLETE`, one of its
+        payouts is resolved, in doubt or erased.
+        - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and no shipment is
+        known to contain the sealed run yet.
+        - `DATA_LOSS`: the records no longer give the file that was sealed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RecordShipment(self, request, context):
+        """Tells the gateway how much of its commit log is off site, which allows the first download of the runs that
+        were sealed until then. `cluster ship` calls it. It fails with `FAILED_PRECONDITION` if the gateway is on
+        another timeline, or has not reached `serial`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -286,6 +310,11 @@ def add_PayoutServiceServicer_to_server(servicer, server):
                     servicer.DownloadPayoutFile,
                     request_deserializer=interbank_dot_v1_dot_payout__pb2.DownloadPayoutFileRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_payout__pb2.DownloadPayoutFileResponse.SerializeToString,
+            ),
+            'RecordShipment': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecordShipment,
+                    request_deserializer=interbank_dot_v1_dot_payout__pb2.RecordShipmentRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_payout__pb2.RecordShipmentResponse.SerializeToString,
             ),
             'ResolvePayouts': grpc.unary_unary_rpc_method_handler(
                     servicer.ResolvePayouts,
@@ -622,6 +651,33 @@ class PayoutService(object):
             '/interbank.v1.PayoutService/DownloadPayoutFile',
             interbank_dot_v1_dot_payout__pb2.DownloadPayoutFileRequest.SerializeToString,
             interbank_dot_v1_dot_payout__pb2.DownloadPayoutFileResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecordShipment(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.PayoutService/RecordShipment',
+            interbank_dot_v1_dot_payout__pb2.RecordShipmentRequest.SerializeToString,
+            interbank_dot_v1_dot_payout__pb2.RecordShipmentResponse.FromString,
             options,
             channel_credentials,
             insecure,

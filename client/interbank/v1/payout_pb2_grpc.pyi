@@ -217,6 +217,22 @@ _PayoutServiceDownloadPayoutFileType = typing_extensions.TypeVar(
     ],
 )
 
+_PayoutServiceRecordShipmentType = typing_extensions.TypeVar(
+    '_PayoutServiceRecordShipmentType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payout_pb2.RecordShipmentRequest,
+        interbank.v1.payout_pb2.RecordShipmentResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payout_pb2.RecordShipmentRequest,
+        interbank.v1.payout_pb2.RecordShipmentResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payout_pb2.RecordShipmentRequest,
+        interbank.v1.payout_pb2.RecordShipmentResponse,
+    ],
+)
+
 _PayoutServiceResolvePayoutsType = typing_extensions.TypeVar(
     '_PayoutServiceResolvePayoutsType',
     grpc.UnaryUnaryMultiCallable[
@@ -233,7 +249,7 @@ _PayoutServiceResolvePayoutsType = typing_extensions.TypeVar(
     ],
 )
 
-class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _PayoutServiceRequestPayoutType, _PayoutServiceCancelPayoutRequestType, _PayoutServiceGetPayoutDestinationType, _PayoutServiceSetPayoutDestinationType, _PayoutServicePreviewPayoutRunType, _PayoutServicePlanPayoutRunType, _PayoutServiceStartPayoutRunType, _PayoutServiceListPayoutRunsType, _PayoutServiceGetPayoutRunType, _PayoutServiceListPayoutsType, _PayoutServiceDownloadPayoutFileType, _PayoutServiceResolvePayoutsType]):
+class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _PayoutServiceRequestPayoutType, _PayoutServiceCancelPayoutRequestType, _PayoutServiceGetPayoutDestinationType, _PayoutServiceSetPayoutDestinationType, _PayoutServicePreviewPayoutRunType, _PayoutServicePlanPayoutRunType, _PayoutServiceStartPayoutRunType, _PayoutServiceListPayoutRunsType, _PayoutServiceGetPayoutRunType, _PayoutServiceListPayoutsType, _PayoutServiceDownloadPayoutFileType, _PayoutServiceRecordShipmentType, _PayoutServiceResolvePayoutsType]):
     """Pays out wallets with one file for the real bank. The gateway serves it.
 
     A **payout** is a withdrawal whose money the operator transfers to its owner's IBAN. A **run** is a list of
@@ -292,6 +308,10 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
             interbank.v1.payout_pb2.DownloadPayoutFileResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
+            interbank.v1.payout_pb2.RecordShipmentRequest,
+            interbank.v1.payout_pb2.RecordShipmentResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
             interbank.v1.payout_pb2.ResolvePayoutsRequest,
             interbank.v1.payout_pb2.ResolvePayoutsResponse,
         ],
@@ -346,6 +366,10 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.payout_pb2.DownloadPayoutFileRequest,
             interbank.v1.payout_pb2.DownloadPayoutFileResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.payout_pb2.RecordShipmentRequest,
+            interbank.v1.payout_pb2.RecordShipmentResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.payout_pb2.ResolvePayoutsRequest,
@@ -410,7 +434,24 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
     """
 
     DownloadPayoutFile: _PayoutServiceDownloadPayoutFileType
-    """Records a download, and returns the pain.001 file of a sealed run. Every download returns the same bytes."""
+    """Records a download, and returns the pain.001 file of a sealed run. Every download returns the same bytes. For
+    a run without a file, whose transfers are made from its spreadsheet, the content is empty.
+
+    Errors:
+
+    - `NOT_FOUND`: the run does not exist.
+    - `FAILED_PRECONDITION`: the run is not sealed, or has no transfer. With the reason `FILE_OBSOLETE`, one of its
+      payouts is resolved, in doubt or erased.
+    - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and no shipment is
+      known to contain the sealed run yet.
+    - `DATA_LOSS`: the records no longer give the file that was sealed.
+    """
+
+    RecordShipment: _PayoutServiceRecordShipmentType
+    """Tells the gateway how much of its commit log is off site, which allows the first download of the runs that
+    were sealed until then. `cluster ship` calls it. It fails with `FAILED_PRECONDITION` if the gateway is on
+    another timeline, or has not reached `serial`.
+    """
 
     ResolvePayouts: _PayoutServiceResolvePayoutsType
     """Records what has become of payouts that the bank has rejected or returned, or that are in doubt."""
@@ -463,6 +504,10 @@ PayoutServiceAsyncStub: typing_extensions.TypeAlias = PayoutServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.payout_pb2.DownloadPayoutFileRequest,
         interbank.v1.payout_pb2.DownloadPayoutFileResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payout_pb2.RecordShipmentRequest,
+        interbank.v1.payout_pb2.RecordShipmentResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.payout_pb2.ResolvePayoutsRequest,
@@ -595,7 +640,29 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.payout_pb2.DownloadPayoutFileRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.payout_pb2.DownloadPayoutFileResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.DownloadPayoutFileResponse]]:
-        """Records a download, and returns the pain.001 file of a sealed run. Every download returns the same bytes."""
+        """Records a download, and returns the pain.001 file of a sealed run. Every download returns the same bytes. For
+        a run without a file, whose transfers are made from its spreadsheet, the content is empty.
+
+        Errors:
+
+        - `NOT_FOUND`: the run does not exist.
+        - `FAILED_PRECONDITION`: the run is not sealed, or has no transfer. With the reason `FILE_OBSOLETE`, one of its
+          payouts is resolved, in doubt or erased.
+        - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and no shipment is
+          known to contain the sealed run yet.
+        - `DATA_LOSS`: the records no longer give the file that was sealed.
+        """
+
+    @abc.abstractmethod
+    def RecordShipment(
+        self,
+        request: interbank.v1.payout_pb2.RecordShipmentRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.payout_pb2.RecordShipmentResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.RecordShipmentResponse]]:
+        """Tells the gateway how much of its commit log is off site, which allows the first download of the runs that
+        were sealed until then. `cluster ship` calls it. It fails with `FAILED_PRECONDITION` if the gateway is on
+        another timeline, or has not reached `serial`.
+        """
 
     @abc.abstractmethod
     def ResolvePayouts(

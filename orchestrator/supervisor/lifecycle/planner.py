@@ -181,10 +181,12 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
     if member.node == GATEWAY:
         if (config.exposures or not member.is_local) and not config.allow_demo_passwords:
             flags["refuse_demo_passwords"] = True
-        if config.is_sandbox:
-            flags["sandbox"] = True
-        if config.require_staff_passkeys:
-            flags["require_staff_passkeys"] = True
+        switches = {
+            "sandbox": config.is_sandbox,
+            "ships_offsite": config.offsite or config.has_unknown_offsite,
+            "require_staff_passkeys": config.require_staff_passkeys,
+        }
+        flags |= {name: True for name, is_on in switches.items() if is_on}
         if config.console and (cluster_id := config.folder.read_cluster_id()):  # Passkeys carry it.
             flags["cluster_id"] = cluster_id
         limits_minor = config.default_limits.to_minor(config.currency)

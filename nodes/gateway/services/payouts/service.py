@@ -9,6 +9,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payments.submitter import Submitter
+from nodes.gateway.services.payouts.downloads import Downloads
 from nodes.rpc.context import Context
 
 
@@ -22,6 +23,8 @@ class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
         access: Access,
         submitter: Submitter,
         note_change: Callable[[], None] = lambda: None,
+        *,
+        needs_shipment: bool = False,
     ) -> None:
         self._engine = engine
         self._audit = audit
@@ -29,6 +32,7 @@ class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
         self._submitter = submitter
         self._funder = Funder(engine, submitter, access.currency)
         self._note_change = note_change
+        self._downloads = Downloads(engine, audit, needs_shipment=needs_shipment)
 
     async def GetPayoutStatus(
         self, request: pb.GetPayoutStatusRequest, context: Context
@@ -91,8 +95,15 @@ class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
     async def DownloadPayoutFile(
         self, request: pb.DownloadPayoutFileRequest, context: Context
     ) -> pb.DownloadPayoutFileResponse:
-        """Record a download."""
-        raise NotImplementedError
+        """Record a download, and return the file of a sealed run."""
+        return await self._downloads.download(request)
+
+    async def RecordShipment(
+        self, request: pb.RecordShipmentRequest, context: Context
+    ) -> pb.RecordShipmentResponse:
+        """Note how much of the commit log is off site."""
+        await self._downloads.record_shipment(request)
+        return pb.RecordShipmentResponse()
 
     async def ResolvePayouts(
         self, request: pb.ResolvePayoutsRequest, context: Context

@@ -1,0 +1,322 @@
+"""`cluster payout`: pay out stalls and members with one file for the real bank."""
+
+import json
+import os
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+from zoneinfo import ZoneInfo
+
+import click
+
+from interbank.csv_writer import Dialect
+from interbank.names import fold_bank
+from nodes.common.errors import CommandError
+from orchestrator.cli.money.funding_files import ask
+from orchestrator.cli.options import Group, by_option, complete_node, dialect_option, folder_option, output_option
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.output.console import print_result
+from orchestrator.output.errors import DECLINED
+
+if TYPE_CHECKING:
+    from interbank.v1.payout_pb2 import PayoutRun, PreviewPayoutRunRequest
+    from orchestrator.admin.client import AdminClient
+
+_RESOLUTIONS = "put-back", "paid-by-hand", "bank-paid", "bank-did-not-pay"
+_out_option = click.option(
+    "--out",
+    "directory",
+    type=click.Path(file_okay=False, path_type=Path),
+    required=True,
+    metavar="DIR",
+    help="The directory for the pain.001 file and the spreadsheet, which only you will be able to read.",
+)
+
+
+@click.group(cls=Group)
+def payout() -> None:
+    """Pay out stalls and members with one file for the real bank.
+
+    A payout run withdraws the money from the wallets, and yields a pain.001 file and a spreadsheet. You upload the
+    file to the real bank, and the next statement shows which payouts the bank has sent.
+    """
+
+
+@payout.command("run")
+@click.option(
+    "--stalls",
+    "window",
+    type=click.IntRange(1, sys.maxsize),
+    metavar="WINDOW",
+    help="Pay the stalls what they are owed for this closed settlement window.",
+)
+@click.option("--members", is_flag=True, help="Pay the members who have asked, and those who have left.")
+@click.option(
+    "--bank",
+    type=fold_bank,
+    metavar="NAME",
+    shell_complete=complete_node,
+    help="The bank whose accounts are paid out. It is required if the cluster has several banks.",
+)
+@click.option("--exclude", multiple=True, metavar="ACCOUNT", help="Leave this account out. It can be repeated.")
+@_out_option
+@click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+@dialect_option
+@by_option
+@output_option
+@folder_option
+def run_payouts(
+    *,
+    window: int | None,
+    members: bool,
+    bank: str | None,
+    exclude: tuple[str, ...],
+    directory: Path,
+    yes: bool,
+    dialect: Dialect,
+    actor: str,
+    output: str,
+    folder: ClusterFolder,
+) -> None:
+    """Withdraw the money of the stalls or the members, and save the file for the bank.
+
+    The command shows every payout, the unusual ones first, and asks before it moves money. If the cluster ships
+    off site, it then waits for the next shipment. After an interruption, repeat the command, which finishes that
+    run instead of planning another.
+
+    The exit code is 3 if a payout that you confirmed had to be left out, and 1 if there is nobody to pay.
+
+    \b
+    Examples:
+      cluster payout run --stalls 12 --out payouts
+      cluster payout run --members --exclude mallory@UNI --out payouts
+    """
+    from interbank.v1 import payout_pb2 as pb
+    from orchestrator.admin.client import connect_gateway
+    from orchestrator.admin.money import payouts
+    from orchestrator.config.cluster_yaml import load_config
+
+    if bool(window) == members:
+        raise click.UsageError("pass either --stalls WINDOW or --members")
+    config = load_config(folder.config)
+    if not bank and len(config.banks) > 1:
+        raise click.UsageError(f"choose a bank with --bank: {', '.join(config.banks)}")
+    bank = bank or next(iter(config.banks), "")
+    _prepare(directory)
+    with connect_gateway(config) as gateway:
+        if run := payouts.find_unfinished(gateway, bank, window or 0):
+            if exclude:
+                raise CommandError(f"the run {run.id} has already been started: finish it without --exclude")
+            click.echo(f"finishing the run {run.id}, whose file nobody has downloaded", err=True)
+        else:
+            query = pb.PreviewPayoutRunRequest(bank=bank, window=window or 0, excluded_accounts=exclude)
+            run = _plan(gateway, query, actor)
+            if not yes:
+                ask("Withdraw these amounts?")
+        run = payouts.finish(gateway, run, actor)
+        if left_out := list(gateway.list_payouts(run_id=run.id, states=[pb.PAYOUT_STATE_LEFT_OUT])):
+            click.echo("\n".join(payouts.describe_payouts(left_out, run.currency, with_ids=False)), err=True)
+        _save(gateway, run, directory, dialect, actor=actor, output=output, zone=ZoneInfo(config.time_zone))
+    if left_out:
+        sys.exit(DECLINED)
+
+
+def _plan(gateway: "AdminClient", query: "PreviewPayoutRunRequest", actor: str) -> "PayoutRun":
+    """Plan a run, and show its stored payouts, because exactly those will be carried out."""
+    from interbank.v1.payout_pb2 import PlanPayoutRunRequest
+    from nodes.presentation.reconciliation import Report
+    from orchestrator.admin.money import payouts
+
+    preview = gateway.preview_payout_run(query)
+    if left_out := [row for row in preview.payouts if row.left_out]:
+        click.echo("\n".join(payouts.describe_payouts(left_out, preview.run.currency, with_ids=False)), err=True)
+    run = gateway.plan_payout_run(
+        PlanPayoutRunRequest(
+            bank=query.bank, window=query.window, excluded_accounts=query.excluded_accounts, actor=actor
+        )
+    )
+    planned = list(gateway.list_payouts(run_id=run.id))
+    lines = payouts.describe_payouts(planned, run.currency, with_ids=False)
+    lines.append(f"run {run.id}: {payouts.totals(run)}; unusual: {sum(bool(row.notes) for row in planned):,}")
+    lines.append(Report(gateway.get_reconciliation(run.bank, 0), "").verdict)
+    click.echo("\n".join(lines), err=True)
+    return run
+
+
+def _prepare(directory: Path) -> None:
+    """Make sure that the files can be saved, before money moves or a download is recorded."""
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if not os.access(directory, os.W_OK | os.X_OK):
+        raise CommandError(f"you cannot write to {directory}: choose another directory with --out")
+
+
+def _save(
+    gateway: "AdminClient",
+    run: "PayoutRun",
+    directory: Path,
+    dialect: Dialect,
+    *,
+    actor: str,
+    output: str,
+    zone: ZoneInfo,
+) -> None:
+    from nodes.common.files import atomic_write
+    from orchestrator.admin.money import payouts
+
+    rows, spreadsheet = list(gateway.list_payouts(run_id=run.id)), directory / f"payouts-{run.id}.csv"
+    response = payouts.download(gateway, run.id, actor)
+    for line in payouts.describe_downloads(response.earlier_downloads, zone):
+        click.echo(f"WARNING: {line}; make sure that the bank does not pay it twice", err=True)
+    file = directory / response.file_name if response.content else None
+    if file:
+        atomic_write(file, response.content)
+    payouts.save_spreadsheet(spreadsheet, run, rows, zone, dialect)
+    advice = f"Upload {file} to the bank once. The spreadsheet is" if file else "Make the transfers that are in"
+    print_result(
+        output,
+        f"run {run.id}: {payouts.totals(run)}\n{advice} {spreadsheet}.",
+        run=payouts.run_to_json(run),
+        file=file and str(file),
+        spreadsheet=str(spreadsheet),
+        is_repeat=bool(response.earlier_downloads),
+    )
+
+
+@payout.command()
+@click.argument("run_id", metavar="RUN")
+@_out_option
+@dialect_option
+@by_option
+@output_option
+@folder_option
+def download(
+    *, run_id: str, directory: Path, dialect: Dialect, actor: str, output: str, folder: ClusterFolder
+) -> None:
+    """Save the file and the spreadsheet of a run.
+
+    RUN is an ID from `cluster payout ls`. Every download gives the same file, and warns of the earlier downloads.
+    The file is refused once one of its payouts has been resolved.
+
+    \b
+    Examples:
+      cluster payout download RUN --out payouts
+    """
+    from orchestrator.admin.client import connect_gateway
+    from orchestrator.config.cluster_yaml import load_config
+
+    config = load_config(folder.config)
+    with connect_gateway(config) as gateway:
+        run = gateway.get_payout_run(run_id)
+        _prepare(directory)
+        _save(gateway, run, directory, dialect, actor=actor, output=output, zone=ZoneInfo(config.time_zone))
+
+
+@payout.command()
+@output_option
+@folder_option
+def ls(*, output: str, folder: ClusterFolder) -> None:
+    """List the payout runs, newest first.
+
+    \b
+    Examples:
+      cluster payout ls
+    """
+    from orchestrator.admin.client import connect_gateway
+    from orchestrator.admin.money import payouts
+    from orchestrator.config.cluster_yaml import load_config
+
+    config = load_config(folder.config)
+    with connect_gateway(config) as gateway:
+        runs = list(gateway.list_payout_runs())
+    if output == "json":
+        click.echo(json.dumps({"runs": [*map(payouts.run_to_json, runs)]}))
+    else:
+        click.echo("\n".join(payouts.describe_runs(runs, ZoneInfo(config.time_zone))))
+
+
+@payout.command()
+@click.argument("run_id", metavar="[RUN]", required=False)
+@output_option
+@folder_option
+def show(*, run_id: str | None, output: str, folder: ClusterFolder) -> None:
+    """List the payouts of a run, or all that have not reached their owners.
+
+    RUN is an ID from `cluster payout ls`. Without it, the command lists the payouts that are owed, open, returned
+    or in doubt.
+
+    \b
+    Examples:
+      cluster payout show
+      cluster payout show RUN -o json
+    """
+    from nodes.core.closed_loop.payouts import UNSETTLED
+    from orchestrator.admin.client import connect_gateway
+    from orchestrator.admin.money import payouts
+    from orchestrator.config.cluster_yaml import load_config
+
+    config = load_config(folder.config)
+    with connect_gateway(config) as gateway:
+        run = gateway.get_payout_run(run_id) if run_id else None
+        rows = list(gateway.list_payouts(run_id=run_id) if run else gateway.list_payouts(states=UNSETTLED))
+    if output == "json":
+        about = {"run": payouts.run_to_json(run)} if run else {}
+        click.echo(json.dumps(about | {"payouts": [*map(payouts.payout_to_json, rows)]}))
+        return
+    lines = payouts.describe_payouts(rows, config.currency)
+    if run:
+        lines += [payouts.totals(run), *payouts.describe_downloads(run.downloads, ZoneInfo(config.time_zone))]
+    click.echo("\n".join(lines))
+
+
+@payout.command()
+@click.argument("resolution", type=click.Choice(_RESOLUTIONS), metavar="RESOLUTION")
+@click.argument("payout_ids", metavar="[PAYOUT]...", nargs=-1)
+@click.option("--run", "run_id", metavar="RUN", help="Resolve all open payouts of this run.")
+@click.option("--cash", is_flag=True, help="With `paid-by-hand`: the money was paid in cash.")
+@click.option("--reason", required=True, help="Why you resolve the payouts. It is recorded permanently.")
+@by_option
+@output_option
+@folder_option
+def resolve(
+    *,
+    resolution: str,
+    payout_ids: tuple[str, ...],
+    run_id: str | None,
+    cash: bool,
+    reason: str,
+    actor: str,
+    output: str,
+    folder: ClusterFolder,
+) -> None:
+    """Record what has become of payouts that the bank has rejected or returned.
+
+    RESOLUTION is `put-back`, which deposits the money into the wallets again, or `paid-by-hand`. For payouts that
+    are in doubt after a step back in time, it is `bank-paid` or `bank-did-not-pay`. Each PAYOUT is an ID from
+    `cluster payout show`. Put an open payout back only when you are sure that the bank will not send it.
+
+    \b
+    Examples:
+      cluster payout resolve put-back PAYOUT --reason "The account is closed"
+      cluster payout resolve put-back --run RUN --reason "The bank rejected the file"
+    """
+    from interbank.v1.payout_pb2 import ResolvePayoutsRequest
+    from orchestrator.admin.client import connect_gateway
+    from orchestrator.admin.money import payouts
+    from orchestrator.admin.registry.users import confirm
+    from orchestrator.config.cluster_yaml import load_config
+
+    if bool(payout_ids) == bool(run_id):
+        raise click.UsageError("pass either the IDs of payouts or --run RUN")
+    config = load_config(folder.config)
+    request = ResolvePayoutsRequest(
+        payout_ids=payout_ids,
+        run_id=run_id or "",
+        resolution=f"PAYOUT_RESOLUTION_{resolution.upper().replace('-', '_')}",
+        is_cash=cash,
+        actor=actor,
+        reason=reason,
+    )
+    with connect_gateway(config) as gateway:
+        rows = confirm(lambda: gateway.resolve_payouts(request)).payouts
+    table = "\n".join(payouts.describe_payouts(rows, config.currency))
+    print_result(output, table, payouts=[*map(payouts.payout_to_json, rows)])
