@@ -102,9 +102,10 @@ def run_payouts(
     if not bank and len(config.banks) > 1:
         raise click.UsageError(f"choose a bank with --bank: {', '.join(config.banks)}")
     bank = bank or next(iter(config.banks), "")
-    _prepare(directory)
     with connect_gateway(config) as gateway:
-        if run := payouts.find_unfinished(gateway, bank, window or 0):
+        run = payouts.find_unfinished(gateway, bank, window or 0)
+        _prepare(directory)
+        if run:
             if exclude:
                 raise CommandError(f"the run {run.id} has already been started: finish it without --exclude")
             click.echo(f"finishing the run {run.id}, whose file nobody has downloaded", err=True)

@@ -25,6 +25,8 @@ def folder(tmp_path):
         "audit",
         "settlement",
         "books",
+        "payout ls",
+        "payout run --members --out payouts",
         "account ls",
         "account freeze alice@HDFC --reason why",
         "indoubt ls",
