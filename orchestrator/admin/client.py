@@ -345,6 +345,17 @@ class AdminClient(Connection):
                 return
             request.page_token = page.next_page_token
 
+    def get_payout_destination(self, user: str) -> payout_pb2.PayoutDestination:
+        """Return the real account to which a user is paid out. It is empty if the user has none."""
+        request = payout_pb2.GetPayoutDestinationRequest(user=user)
+        return self._call(lambda: self._payouts.GetPayoutDestination, request).destination
+
+    def set_payout_destination(
+        self, request: payout_pb2.SetPayoutDestinationRequest
+    ) -> payout_pb2.PayoutDestination:
+        """Set or remove a user's destination, and return it like `get_payout_destination`."""
+        return self._call(lambda: self._payouts.SetPayoutDestination, request).destination
+
     def get_reconciliation(self, bank: str, window: int = 0) -> reconciliation_pb2.GetReconciliationResponse:
         """Return what a bank owes and holds at the close of a settlement window, or now if ``window`` is 0."""
         request = reconciliation_pb2.GetReconciliationRequest(bank=bank, window=window)

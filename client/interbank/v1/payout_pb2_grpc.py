@@ -127,14 +127,23 @@ class PayoutServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RequestPayout(self, request, context):
-        """Asks for the caller's balance to be paid to her IBAN by the next run. It moves no money.
+        """Asks for the caller's balance to be paid to her IBAN by the next run. It moves no money. The caller must
+        send her password, or confirm the call with her passkey (see `PasskeyService`).
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: the IBAN, the holder or the bank is invalid.
+        - `PERMISSION_DENIED`: the password is missing or wrong, or the caller is a merchant or a cashier.
+        - `FAILED_PRECONDITION`: the account is frozen, closed or in a bank's own ledger, the call must be confirmed,
+        or the caller logs in at a provider and has no passkey.
+        - `UNAVAILABLE`: the bank is unavailable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CancelPayoutRequest(self, request, context):
-        """Withdraws the caller's open request, if she has one.
+        """Withdraws the caller's open request, if she has one, and erases its destination.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -148,7 +157,8 @@ class PayoutServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SetPayoutDestination(self, request, context):
-        """Sets the destination of a stall, or of a member who has left.
+        """Sets the destination of a stall, or of a member who has left and is owed money. A request with neither an
+        IBAN nor a holder removes the destination of any user.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

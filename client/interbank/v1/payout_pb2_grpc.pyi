@@ -381,16 +381,28 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
     """Returns the caller's destination, with her open request, and her latest payouts."""
 
     RequestPayout: _PayoutServiceRequestPayoutType
-    """Asks for the caller's balance to be paid to her IBAN by the next run. It moves no money."""
+    """Asks for the caller's balance to be paid to her IBAN by the next run. It moves no money. The caller must
+    send her password, or confirm the call with her passkey (see `PasskeyService`).
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: the IBAN, the holder or the bank is invalid.
+    - `PERMISSION_DENIED`: the password is missing or wrong, or the caller is a merchant or a cashier.
+    - `FAILED_PRECONDITION`: the account is frozen, closed or in a bank's own ledger, the call must be confirmed,
+      or the caller logs in at a provider and has no passkey.
+    - `UNAVAILABLE`: the bank is unavailable.
+    """
 
     CancelPayoutRequest: _PayoutServiceCancelPayoutRequestType
-    """Withdraws the caller's open request, if she has one."""
+    """Withdraws the caller's open request, if she has one, and erases its destination."""
 
     GetPayoutDestination: _PayoutServiceGetPayoutDestinationType
     """Returns the destination of a user."""
 
     SetPayoutDestination: _PayoutServiceSetPayoutDestinationType
-    """Sets the destination of a stall, or of a member who has left."""
+    """Sets the destination of a stall, or of a member who has left and is owed money. A request with neither an
+    IBAN nor a holder removes the destination of any user.
+    """
 
     PreviewPayoutRun: _PayoutServicePreviewPayoutRunType
     """Returns whom a run would pay, and whom it would leave out. It changes nothing.
@@ -537,7 +549,17 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.payout_pb2.RequestPayoutRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.payout_pb2.RequestPayoutResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.RequestPayoutResponse]]:
-        """Asks for the caller's balance to be paid to her IBAN by the next run. It moves no money."""
+        """Asks for the caller's balance to be paid to her IBAN by the next run. It moves no money. The caller must
+        send her password, or confirm the call with her passkey (see `PasskeyService`).
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: the IBAN, the holder or the bank is invalid.
+        - `PERMISSION_DENIED`: the password is missing or wrong, or the caller is a merchant or a cashier.
+        - `FAILED_PRECONDITION`: the account is frozen, closed or in a bank's own ledger, the call must be confirmed,
+          or the caller logs in at a provider and has no passkey.
+        - `UNAVAILABLE`: the bank is unavailable.
+        """
 
     @abc.abstractmethod
     def CancelPayoutRequest(
@@ -545,7 +567,7 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.payout_pb2.CancelPayoutRequestRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.payout_pb2.CancelPayoutRequestResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.CancelPayoutRequestResponse]]:
-        """Withdraws the caller's open request, if she has one."""
+        """Withdraws the caller's open request, if she has one, and erases its destination."""
 
     @abc.abstractmethod
     def GetPayoutDestination(
@@ -561,7 +583,9 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.payout_pb2.SetPayoutDestinationRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.payout_pb2.SetPayoutDestinationResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.SetPayoutDestinationResponse]]:
-        """Sets the destination of a stall, or of a member who has left."""
+        """Sets the destination of a stall, or of a member who has left and is owed money. A request with neither an
+        IBAN nor a holder removes the destination of any user.
+        """
 
     @abc.abstractmethod
     def PreviewPayoutRun(

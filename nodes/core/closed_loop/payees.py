@@ -24,10 +24,10 @@ class PayeeFault(StrEnum):
 
 
 _RULES = {
-    PayeeFault.IBAN_INVALID: "is not a valid IBAN: look for a typing error",
+    PayeeFault.IBAN_INVALID: "is not valid: look for a typing error",
     PayeeFault.IBAN_OUTSIDE_SEPA: "is in a country that SEPA transfers do not reach: use another account",
-    PayeeFault.IBAN_OF_OPERATOR: "is the account from which payouts are sent: use the recipient's own IBAN",
-    PayeeFault.HOLDER_INVALID: f"must be the name of the account's holder, in at most {HOLDER_MAX} characters",
+    PayeeFault.IBAN_OF_OPERATOR: "belongs to the account that sends the payouts: use the recipient's own IBAN",
+    PayeeFault.HOLDER_INVALID: f"must be a name of at most {HOLDER_MAX} characters",
 }
 
 

@@ -15,6 +15,7 @@ from fastapi.responses import HTMLResponse, RedirectResponse, StreamingResponse
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 from markupsafe import Markup
+from stdnum import iban
 
 from interbank import ClientError, PaymentView, PermissionDenied, Unauthenticated
 from interbank.models import describe_role
@@ -117,6 +118,7 @@ def load_templates(*packages: str) -> jinja2.Environment:
     templates.tests["term"] = formats.TERMS.__contains__
     templates.filters.update(short_reference=short_reference, user_status=describe_status)
     templates.filters.update(explain=explain, amount_field=amount_field)
+    templates.filters["iban"] = iban.format
     templates.globals["periods"] = PERIODS
     templates.globals["kind_sets"] = {name: kinds.names_of(members) for name, members in _KIND_SETS.items()}
     return templates

@@ -30,6 +30,12 @@ _BY_REASON = {
     "TOO_MANY_PASSKEYS": N_("You cannot add more passkeys. Remove one first"),
     "TOO_MANY_API_KEYS": N_("You cannot create more API keys. Revoke one first"),
     "TOO_MANY_ENDPOINTS": N_("You cannot add more endpoints. Delete one first"),
+    "IBAN_INVALID": N_("The IBAN is not valid. Look for a typing error"),
+    "IBAN_OUTSIDE_SEPA": N_("Money cannot be sent to the country of this IBAN. Use another bank account"),
+    "IBAN_OF_OPERATOR": N_("This is the IBAN for top-ups. Enter the IBAN of your own bank account"),
+    "HOLDER_INVALID": N_("Enter the name of the account holder, in at most 70 characters"),
+    "NO_PAYOUTS": N_("This account cannot be paid out. Contact the operator"),
+    "PASSKEY_NEEDED": N_("Add a passkey first, and then repeat this action"),
     "ENDPOINT_UNTRUSTED": N_(
         "This endpoint was created before your account was secured. Delete it, and add it again"
     ),

@@ -17,6 +17,7 @@ PAGES = (
     "/account/desk",
     "/account/mandates",
     "/account/mandates/{}",
+    "/account/payout",
     "/account/receive",
     "/account/receive/payments",
     "/account/receive/poster",

@@ -24,7 +24,7 @@ from nodes.web.customers.cashier import desk
 from nodes.web.customers.login import activation, oidc, password
 from nodes.web.customers.merchant import api_keys, checkout, pairing, receive, takings, till, webhooks
 from nodes.web.customers.payer import approval, send
-from nodes.web.customers.wallet import account, manifest, passkeys, payment, security, top_up
+from nodes.web.customers.wallet import account, manifest, passkeys, payment, payout, security, top_up
 from nodes.web.options import ConsoleOptions
 
 
@@ -57,6 +57,7 @@ CUSTOMER_SCREENS = Screens(
             desk,
             receive,
             top_up,
+            payout,
             till,
             pairing,
             takings,

@@ -15,6 +15,7 @@ from interbank.v1 import (
     file_pb2,
     passkey_pb2,
     payment_pb2,
+    payout_pb2,
 )
 from nodes.gateway.auth.passkeys import PasskeyRequired
 from nodes.gateway.services.accounts.service import AccountService
@@ -22,6 +23,7 @@ from nodes.gateway.services.credentials.activation import ActivationService
 from nodes.gateway.services.credentials.api_keys import ApiKeyService
 from nodes.gateway.services.credentials.passkeys import PasskeyService
 from nodes.gateway.services.payments.files import FileService
+from nodes.gateway.services.payouts.service import PayoutService
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import RpcError
 from tests.support.authenticator import Authenticator
@@ -74,6 +76,7 @@ class Services(Switch):
             api_key_pb2: ApiKeyService(gateway.engine, gateway.access),
             account_pb2: AccountService(gateway.engine, gateway.submitter),
             file_pb2: FileService(gateway.engine, gateway.audit, gateway.registry, "INR", UTC),
+            payout_pb2: PayoutService(gateway.engine, gateway.audit, gateway.access, gateway.submitter),
             payment_pb2: self.payments,
             checkout_pb2: self.checkout,
             admin_pb2: gateway.admin,

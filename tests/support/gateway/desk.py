@@ -22,6 +22,7 @@ from nodes.gateway.services.bulk_funding.service import FundingService
 from nodes.gateway.services.cash.service import CashService
 from nodes.gateway.services.credentials.api_keys import ApiKeyService
 from nodes.gateway.services.operations.service import OperatorService
+from nodes.gateway.services.payouts.service import PayoutService
 from nodes.gateway.services.proposals.gate import ApprovalGate, may_need_approval
 from nodes.gateway.services.proposals.service import AwaitingApproval, ProposalService
 from nodes.gateway.services.settlement.service import SettlementService
@@ -78,6 +79,7 @@ class Desk:
             SettlementService(gateway.engine, gateway.audit, gateway.submitter),
             BankStatementService(gateway.engine, gateway.audit, Funder(gateway.engine, gateway.submitter, "INR")),
             OperatorService(gateway.engine, gateway.audit),
+            PayoutService(gateway.engine, gateway.audit, gateway.access, gateway.submitter),
         ]
         self.proposals = ProposalService(
             gateway.engine, gateway.audit, gateway.access, self.services, self.secret, self.clock

@@ -9,12 +9,14 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payments.submitter import Submitter
+from nodes.gateway.services.payouts.destinations import SET_PAYOUT_DESTINATION, Destinations
 from nodes.gateway.services.payouts.downloads import Downloads
-from nodes.rpc.context import Context
+from nodes.gateway.services.proposals.action import runs
+from nodes.rpc.context import Context, peer_host
 
 
 class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
-    """Implements payout.proto for one term of leadership. ``note_change`` is called when the books have changed."""
+    """Implements payout.proto for one term of leadership. ``note_change`` is called when the books change."""
 
     def __init__(
         self,
@@ -29,6 +31,7 @@ class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
         self._engine = engine
         self._audit = audit
         self._access = access
+        self._destinations = Destinations(engine, access)
         self._submitter = submitter
         self._funder = Funder(engine, submitter, access.currency)
         self._note_change = note_change
@@ -38,29 +41,31 @@ class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
         self, request: pb.GetPayoutStatusRequest, context: Context
     ) -> pb.GetPayoutStatusResponse:
         """Return the caller's destination."""
-        raise NotImplementedError
+        return await self._destinations.read_status()
 
     async def RequestPayout(self, request: pb.RequestPayoutRequest, context: Context) -> pb.RequestPayoutResponse:
         """Ask for the caller's balance to be paid to her IBAN by the next run."""
-        raise NotImplementedError
+        return pb.RequestPayoutResponse(destination=await self._destinations.request(request, peer_host(context)))
 
     async def CancelPayoutRequest(
         self, request: pb.CancelPayoutRequestRequest, context: Context
     ) -> pb.CancelPayoutRequestResponse:
         """Withdraw the caller's open request."""
-        raise NotImplementedError
+        await self._destinations.cancel()
+        return pb.CancelPayoutRequestResponse()
 
     async def GetPayoutDestination(
         self, request: pb.GetPayoutDestinationRequest, context: Context
     ) -> pb.GetPayoutDestinationResponse:
         """Return the destination of a user."""
-        raise NotImplementedError
+        return pb.GetPayoutDestinationResponse(destination=await self._destinations.read(request.user))
 
+    @runs(SET_PAYOUT_DESTINATION)
     async def SetPayoutDestination(
         self, request: pb.SetPayoutDestinationRequest, context: Context
     ) -> pb.SetPayoutDestinationResponse:
         """Set the destination of a stall."""
-        raise NotImplementedError
+        return pb.SetPayoutDestinationResponse(destination=await self._destinations.set(request))
 
     async def PreviewPayoutRun(
         self, request: pb.PreviewPayoutRunRequest, context: Context

@@ -21,6 +21,7 @@ from interbank.v1 import admin_pb2 as pb
 from interbank.v1 import admin_pb2_grpc, checkout_pb2
 from interbank.v1.activation_pb2 import ActivationLink
 from nodes.common.clock import clock
+from nodes.core.closed_loop.payouts import DestinationSource
 from nodes.core.models import BY_OPERATOR
 from nodes.core.roles import Role
 from nodes.core.users import registry as rules
@@ -75,6 +76,7 @@ from nodes.rpc.context import Caller, Context, current_caller, peer_host
 from nodes.rpc.errors import Aborted, FailedPrecondition
 from nodes.security.provider_check import REDIRECT_URIS_MAX, check_provider
 from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.gateway_tables import delete_payouts
 from nodes.storage.registry_change import changed_display_names
 from nodes.storage.registry_tables import USERS_NOTE, RegistryWrites
 
@@ -602,6 +604,9 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             response.ended_api_key_ids.extend(
                 key.id for key in old.api_keys if old.status_of(key, now_us) is KeyStatus.ACTIVE
             )
+            destination = await state.store.tables.payouts.load_destination(name)
+            if destination and destination.source is DestinationSource.MEMBER:  # A thief may have entered it.
+                await state.store.commit(delete_payouts(destinations=[name]))
             new = replace(rules.secure(old, now_us), fingerprint=use.fingerprint)
             if request.invite:  # Enabling the user must wait until a thief's mandates are revoked.
                 new = replace(new, is_disabled=True, fingerprint=use.partial_fingerprint)

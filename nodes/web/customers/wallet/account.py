@@ -49,6 +49,7 @@ from nodes.web.base.pages import live, page, receipt, redirect, render
 from nodes.web.base.problems import localize
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
+from nodes.web.customers.wallet import payout
 
 Day = Annotated[
     Annotated[date, Field(ge=date(1970, 1, 1), lt=date(9999, 1, 1))] | None,
@@ -107,7 +108,8 @@ async def account(
     activity = await _read_activity(console, session, search)
     is_till = has_till_cookie(request, console.server.tls)
     has_mandates = session.role == "customer" and await _may_have_mandates(console, session)
-    links = {"is_till": is_till, "has_mandates": has_mandates}
+    payout_status = await payout.find_status(console, session) if session.role == "customer" else None
+    links = {"is_till": is_till, "has_mandates": has_mandates, "payout_status": payout_status}
     return page(request, "account.html.j2", 200, **links, **activity)
 
 
@@ -152,6 +154,7 @@ async def _read_activity(console: Console, session: Session, search: _History) -
         "person_names": dict(history.person_names),
         "display_name": balances.display_name,
         "can_top_up": bool(balances.top_up_instructions),
+        "has_real_account": any(each.iban for each in balances.top_up_instructions),
     }
 
 

@@ -19,7 +19,7 @@ from interbank.deadlines import deadlines
 from interbank.money import format_amount, parse_amount
 from interbank.names import fold_user, normalize_user, split_account
 from interbank.v1 import admin_pb2 as pb
-from interbank.v1 import api_key_pb2
+from interbank.v1 import api_key_pb2, payout_pb2
 from nodes.core.users.merchants import parse_merchant
 from nodes.core.users.registry import Merchant
 from nodes.http_server.problems import to_problem
@@ -206,6 +206,9 @@ async def show_user(
     shown["listed"] = await session.call(console, lambda gateway: gateway.admin.ListUserMandates, mandates)
     if not change.verb:
         shown |= await load_money(console, session, user)
+        owner = payout_pb2.GetPayoutDestinationRequest(user=name)
+        found = await session.call(console, lambda gateway: gateway.payouts.GetPayoutDestination, owner)
+        shown["destination"] = found.destination
     try:
         preview = _preview(console, change)
     except InvalidArgument as error:

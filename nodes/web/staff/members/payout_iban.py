@@ -1,0 +1,48 @@
+"""The form on a user's page with which an operator sets or removes the IBAN of a stall or a leaver."""
+
+from typing import Annotated
+
+from fastapi import APIRouter, Form, Request, Response
+from pydantic import BaseModel
+
+from interbank import ClientError, InvalidArgument, PermissionDenied, Unauthenticated
+from interbank.v1 import payout_pb2 as pb
+from nodes.http_server.problems import to_problem
+from nodes.web.base.pages import load_page, page
+from nodes.web.base.sessions import CurrentSession, requires_role_for
+from nodes.web.base.state import CurrentConsole
+from nodes.web.staff.members.users import UserName
+
+router = APIRouter(prefix="/users")
+
+
+class _Order(BaseModel):
+    iban: str = ""
+    holder: str = ""
+    bank: str = ""
+    reason: str = ""
+    removes: bool = False
+
+
+@router.post("/{name}/iban", dependencies=[requires_role_for("PayoutService/SetPayoutDestination")])
+async def set_iban(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    name: UserName,
+    order: Annotated[_Order, Form()],
+) -> Response:
+    """Set or remove the IBAN, or show the error inside the form. It is safe to repeat."""
+    change = pb.SetPayoutDestinationRequest(user=name, reason=order.reason)
+    if not order.removes:
+        if not order.iban:  # The gateway would take that for a removal.
+            raise InvalidArgument("enter an IBAN")
+        change.iban, change.holder, change.bank = order.iban, order.holder, order.bank
+    try:
+        await session.call(console, lambda gateway: gateway.payouts.SetPayoutDestination, change)
+    except (Unauthenticated, PermissionDenied):
+        raise
+    except ClientError as error:
+        problem = to_problem(error)
+        return page(request, "users_answer.html.j2", problem.status, problem=problem)
+    return load_page(f"/users/{name}")

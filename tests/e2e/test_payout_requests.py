@@ -1,0 +1,105 @@
+"""A member asks for her balance in a browser, and staff enter a stall's IBAN.
+
+With SCREENSHOTS set to a folder, each page that is checked at a phone's width is also saved there.
+"""
+
+import json
+import re
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.support.browser import PHONE, Device, assert_accessible, button, look_at
+from tests.support.running_cluster import RunningCluster
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+OPERATORS, HERS, OTHER = "DE89 3704 0044 0532 0130 00", "DE02 1203 0000 0000 2020 51", "AT61 1904 3002 3457 3201"
+HOLDER = "Zoë <b>Müller</b>"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with RunningCluster(tmp_path_factory.mktemp("payouts"), is_test=True, is_web=True, has_sbi=False) as cluster:
+        config = cluster.folder / "cluster.yaml"
+        settings = f"    iban: {OPERATORS}\n    account_holder: Union\n"
+        config.write_text(re.sub(r"(?m)^  HDFC:\n", rf"\g<0>{settings}", config.read_text()))
+        cluster.run("up")
+        yield cluster
+
+
+def show_iban(cluster, user, *options):
+    return json.loads(cluster.run("user", "iban", user, *options, "-o", "json").stdout)["iban"]
+
+
+def ask(page, iban, password=""):
+    page.locator("[name=iban]").fill(iban)
+    page.locator("[name=holder]").fill(HOLDER)
+    if password:
+        page.locator("[name=password]").fill(password)
+    page.locator(".payout button.primary").click()
+
+
+@pytest.mark.ci
+def test_a_member_asks_with_her_password_sees_the_request_at_home_and_cancels_it(cluster, open_page):
+    page = open_page(cluster, "alice", "/account", viewport=PHONE, locale="de-DE")
+    page.locator(".more [href='/account/payout']").click()
+    for iban, hint in (HERS.replace("51", "15"), "Tippfehler"), (OPERATORS, "Aufladen"):
+        ask(page, iban, "alice123")
+        expect(page.locator("form .answer")).to_contain_text(hint)
+    look_at(page, "payout-form")
+    assert_accessible(page)
+    ask(page, HERS, "a guess")
+    expect(page.locator("#toast")).to_contain_text("Passwort")
+    ask(page, HERS.lower(), "alice123")
+    expect(page.locator("#request")).to_contain_text(HOLDER)
+    look_at(page, "payout-request")
+
+    page.goto("/account")
+    expect(page.locator(".open-request")).to_contain_text(HERS)
+    look_at(page, "payout-home")
+    page.locator(".open-request a").click()
+    page.locator("#request button").click()
+    expect(page.locator("[name=iban]")).to_have_value("")
+    assert not show_iban(cluster, "alice")
+    logs = "".join(file.read_text() for file in (cluster.folder / "logs").glob("*.*") if file.is_file())
+    assert "request_payout" in logs
+    assert not re.search("1203 ?0000|ller</b>", logs)
+
+
+def test_a_member_with_a_passkey_confirms_her_iban_with_it(cluster, open_page):
+    page = open_page(cluster, "bob", "/security", viewport=PHONE)
+    Device(page)
+    form = page.get_by_role("form", name="Replace your password")
+    form.get_by_label("Name of the passkey").fill("Phone")
+    form.get_by_label("Your password").fill("bob123")
+    button(page, "Add a passkey").click()
+    expect(page.get_by_text("Your passkey has replaced your password")).to_be_visible()
+    page.goto("/account/payout")
+    ask(page, OTHER)
+    expect(page.locator("#request")).to_contain_text(OTHER)
+    assert show_iban(cluster, "bob") == OTHER.replace(" ", "")
+
+
+def test_staff_enter_a_stalls_iban_which_the_stall_can_only_read(cluster, open_page):
+    cluster.run("user", "iban", "bob", "--set", HERS, "--account-holder", "Mallory", expect=1)
+    assert show_iban(cluster, "shop", "--set", OTHER, "--account-holder", "Shop", "--bank", "HDFC")
+    page = open_page(cluster, "dave", "/users/shop")
+    page.locator("#iban summary").click()
+    page.get_by_label("Reason for the IBAN").fill("new bank")
+    page.locator("[name=holder]").fill(HOLDER)
+    for iban, part in (OPERATORS, ".answer .red"), (HERS, ".facts"):
+        page.locator("[name=iban]").fill(iban)
+        button(page, "Set the IBAN").click()
+        expect(page.locator(f"#iban {part}")).to_contain_text(HOLDER if iban == HERS else "IBAN")
+    page.locator("#iban summary").click()
+    look_at(page, "payout-staff")
+    assert_accessible(page)
+
+    stall = open_page(cluster, "shop", "/account/payout", viewport=PHONE)
+    expect(stall.locator(".payout")).to_contain_text(HERS)
+    expect(stall.locator(".payout form")).to_have_count(0)
+    look_at(stall, "payout-stall")
+    page.get_by_label("Reason for the IBAN").fill("closed")
+    button(page, "Remove the IBAN").click()
+    expect(page.locator("#iban .facts")).to_have_count(0)
