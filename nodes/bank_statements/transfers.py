@@ -17,7 +17,7 @@ from interbank.v1.bank_statement_pb2 import (
     StatementCorrection,
     StatementPart,
 )
-from nodes.core.closed_loop.bank_transfers import State
+from nodes.core.closed_loop.bank_transfers import PAYOUT_FAULTS, State
 from nodes.presentation.declines import explain_decline
 
 _STATES = {
@@ -34,6 +34,11 @@ _STATES = {
     State.REVERSED: "Taken back by a reversal",
     State.REPEATED: "Also in an earlier file of this upload",
     State.BEFORE_START: "Before the first imported statement",
+    State.PAYOUT_SENT: "Payout sent",
+    State.PAYOUT_RETURNED: "Payout that has come back",
+    State.PAYOUT_DIVERTED: "Payout sent to the wrong IBAN",
+    State.PAYOUT_PAID_TWICE: "Payout paid twice",
+    State.PAYOUT_MISMATCH: "Names a payout, but does not match it",
 }
 DISPOSITIONS: dict[int, str] = {
     pb.TRANSFER_DISPOSITION_CASH_PAID_IN: "Cash that we paid in",
@@ -53,7 +58,7 @@ class Transfers(NamedTuple):
     unmatched: list[BankTransfer]
     """The credits that staff must assign or dismiss, including those that the bank is going to decline."""
     to_dismiss: list[BankTransfer]
-    """The reversals and the credits in foreign currencies, which staff can only dismiss."""
+    """The reversals, the credits in foreign currencies and the problems with payouts, which are never credited."""
     ignored: list[BankTransfer]
     """The entries that are never credited, and need nobody's attention."""
 
@@ -77,6 +82,8 @@ def group_transfers(transfers: Iterable[BankTransfer]) -> Transfers:
         State.CREDITED: groups.credited,
         State.DISMISSED: groups.ignored,
         State.DEBIT: groups.ignored,
+        State.PAYOUT_SENT: groups.ignored,
+        **dict.fromkeys((State.PAYOUT_RETURNED, *PAYOUT_FAULTS), groups.to_dismiss),
         State.REVERSAL: groups.to_dismiss,
         State.FOREIGN_CURRENCY: groups.to_dismiss,
     }
@@ -169,6 +176,13 @@ def describe_early(amounts_minor: Iterable[int], currency: str) -> str:
         f"The import ignores {count_and_total(amounts_minor, currency)} from before the first imported statement."
         " If a member has not received such a top-up, deposit it by hand."
     )
+
+
+def describe_payout_faults(states: Iterable[int]) -> str:
+    """Return the warning about the entries that contradict their payouts, or an empty string."""
+    counts = Counter(State(state) for state in states if state in PAYOUT_FAULTS)
+    found = "; ".join(f"{_STATES[state]}: {count:,}" for state, count in sorted(counts.items()))
+    return found and f"Some entries contradict the payouts. {found}. Check each in your online banking."
 
 
 def count_and_total(amounts_minor: Iterable[int], currency: str) -> str:

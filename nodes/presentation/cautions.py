@@ -32,10 +32,24 @@ def warn_of_shortfall(available_minor: int, refundable_minor: int, currency: str
     )
 
 
+_PAYOUT_CAUTIONS: dict[int, str] = {
+    State.PAYOUT_RETURNED: "Resolve the payout under Payouts, which also removes this entry from the list.",
+    State.PAYOUT_DIVERTED: "Somebody may have edited the payout file. Ask the real bank to recall the transfer,"
+    " and find out who downloaded the file. The payout's owner has not been paid.",
+    State.PAYOUT_PAID_TWICE: "The payout had already been sent, put back, replaced or paid by hand. Unless this"
+    " debit is that payment by hand, ask the real bank to recall it, or withdraw the money from its owner.",
+    State.PAYOUT_MISMATCH: "Look for it in your online banking. If the real bank has rejected some transfers of a"
+    " file, resolve those under Payouts, and its debit then matches the others. Otherwise, somebody may have"
+    " edited the file, or merely quoted a payout.",
+}
+
+
 def warn_of_transfer(state: int, is_credit: bool) -> str:
     """Return what to check before resolving a bank transfer in this `State`, which may be nothing."""
     if state == State.POSSIBLE_DUPLICATE:
         return "Credit it only if your online banking shows this amount, and it was not credited earlier."
+    if state in _PAYOUT_CAUTIONS:
+        return _PAYOUT_CAUTIONS[state]
     if state == State.REVERSAL and is_credit:
         return (
             "The real bank has returned money that you had sent, such as a payout. Send it again, or deposit it"

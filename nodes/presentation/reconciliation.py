@@ -34,6 +34,9 @@ LINES: dict[str, Wording] = {
     "waiting_credits": Wording(
         "owed", "Transfers not yet credited", "On the bank account, but in nobody's wallet.", "account"
     ),
+    "payouts": Wording(
+        "owed", "Payouts not yet sent", "Withdrawn from a wallet, and still on the bank account, or back on it."
+    ),
     "real_account": Wording("held", "Bank account", "Compare it with your bank's own statement.", "account"),
     "cash_in_drawers": Wording("held", "Cash in the drawers", "Taken by cashiers, and not yet handed in."),
     "cash_in_office": Wording("held", "Cash in the office", "Handed in, and not yet paid into the bank."),
@@ -49,7 +52,7 @@ LINES: dict[str, Wording] = {
     "other_debits": Wording(
         "explained",
         "Money out of the bank account",
-        "Fees, recalled transfers, payouts and money sent back.",
+        "Fees, recalled transfers, money sent back, and payouts by hand.",
         "account",
     ),
     "corrections": Wording(
@@ -66,7 +69,7 @@ LINES: dict[str, Wording] = {
     "other_withdrawals": Wording(
         "explained",
         "Withdrawals not paid in cash",
-        "Payouts from wallets. Each should also leave the bank account.",
+        "Withdrawals and payouts by hand. Each should also leave the bank account.",
     ),
     "credited_without_entry": Wording(
         "explained",
@@ -101,6 +104,11 @@ ITEM_KINDS = {
     "hand_in": "Cash handed in, or float filled",
     "withdrawal": "Withdrawal",
     "other_bank": "Payments with another bank",
+    "open_payout": "Payout not yet sent",
+    "returned_payout": "Payout that came back",
+    "payout_in_wallet": "Payout that was sent, but is still in the wallet",
+    "paid_by_hand": "Payout paid by hand",
+    "payout_entry": "Payout on the bank account",
 }
 """The label of every `ReconciliationItemKind`."""
 

@@ -98,7 +98,7 @@ async def reopen_bank_transfers(store: GatewayStore) -> None:
 
 
 def _reopen(transfer: BankTransfer, outcome: Decision | None) -> BankTransfer:
-    if transfer.is_open:
+    if transfer.is_open or transfer.payout_state:
         return transfer
     if state_of(transfer, outcome) in (State.CREDITED, State.DISMISSED, State.DEBIT):
         return transfer.close(outcome)  # A rescued deposit has a new sequence number.

@@ -1,7 +1,8 @@
 """Adds up the deposits, the withdrawals and the real accounts' entries, in SQL that both databases accept.
 
-The sums read only the indexes ``decision_funding`` and ``bank_transfer_by_bank``, and never a payment. A caller
-walks each index from its newest end, in *steps* of `STEP_ROWS` rows, so that payments continue in between.
+The sums read only the indexes ``decision_funding`` and ``bank_transfer_by_bank``, and never a payment, apart from
+looking up payouts by their indexes. A caller walks each index from its newest end, in *steps* of `STEP_ROWS` rows,
+so that payments continue in between.
 `nodes.core.closed_loop.reconciliation` defines the facts by which the rows are grouped.
 """
 
@@ -11,13 +12,15 @@ from typing import Any, NamedTuple
 from msgspec import json
 
 from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition
+from nodes.core.closed_loop.payouts import Payout, PayoutResolution
 from nodes.core.closed_loop.reconciliation import EntryFacts, FundingFacts
 from nodes.core.kinds import ACCOUNT_OPERATIONS, TRANSFERS
 from nodes.core.models import Decision, Kind
 from nodes.core.users.registry import RegistryChange, User, UserRow
 from nodes.storage.columns import Row
-from nodes.storage.gateway_tables import BANK_TRANSFER, Select
+from nodes.storage.gateway_tables import BANK_TRANSFER, IS_PAYOUT_PROBLEM, Select
 from nodes.storage.kind_conditions import IS_OPEN, sql_list
+from nodes.storage.payout_tables import PAYOUT, select_in
 from nodes.storage.registry_tables import Query
 from nodes.storage.turnover import BILLION
 
@@ -51,6 +54,17 @@ class FundingScope(NamedTuple):
     cashiers: Collection[str]
     credited: Collection[int]
     """The sequence numbers of the deposits of `EntryScope.credited_ids`."""
+    withdrawn: Collection[int] = ()
+    """The sequence numbers of the payouts' withdrawals that their records may not show yet."""
+
+
+class PayoutScope(NamedTuple):
+    """What decides how much is owed for each payout of ``bank``. Resolutions count up to the time ``until_us``."""
+
+    bank: str
+    last_date: str
+    until: int
+    until_us: int
 
 
 def _flags(conditions: Mapping[Any, str]) -> str:
@@ -64,6 +78,15 @@ _IS_FUNDING = f"outcome <> 3 AND kind IN {sql_list(ACCOUNT_OPERATIONS & TRANSFER
 """It must match the condition of the index decision_funding."""
 _FUNDING = f"{_IS_FUNDING} AND payee_bank = $1 AND sequence + 0 > $2 AND sequence + 0 <= $3"
 """Adding 0, as the index does, keeps a planner from walking the primary key, and so reading the payments."""
+_PUT_BACK = f"""
+resolution IN ({PayoutResolution.PUT_BACK:d}, {PayoutResolution.BANK_DID_NOT_PAY:d}) AND withdrawn_sequence > 0
+"""
+_MOVES_PAYOUT = f"""
+CASE kind WHEN {Kind.WITHDRAWAL}
+THEN EXISTS (SELECT 1 FROM payout WHERE withdrawn_sequence = decision.sequence)
+    OR CAST(sequence AS text) IN ({{7}})
+ELSE EXISTS (SELECT 1 FROM payout WHERE {_PUT_BACK} AND resolved_sequence = decision.sequence) END
+"""  # noqa: S608
 _FUNDING_FACTS = _flags(
     {
         FundingFacts.WITHDRAWAL: f"kind = {Kind.WITHDRAWAL}",
@@ -71,6 +94,7 @@ _FUNDING_FACTS = _flags(
         FundingFacts.MARKED_AS_CASH: "is_cash",
         FundingFacts.EARLIER: "decided_at_us < $4",
         FundingFacts.OF_CASHIER: f"CASE kind WHEN {Kind.WITHDRAWAL} THEN payer ELSE payee END IN ({{5}})",
+        FundingFacts.OF_PAYOUT: _MOVES_PAYOUT,
     }
 )
 _CREDITS_NO_TRANSFER = """
@@ -88,6 +112,36 @@ _IS_DOUBTFUL = (
     "(NOT is_counted AND (is_foreign OR is_possible_duplicate OR (NOT is_open AND credited_sequence = 0)))"
 )
 """Release 3.1 closed a credited record without its sequence number, which a former IBAN's records still lack."""
+
+
+def _is_booked(column: str, last_date: str) -> str:
+    """Return the condition that the entry in a column of a payout counts. A recovery may have lost that entry."""
+    where = f"mark.id = payout.{column} AND (mark.is_counted AND mark.booking_date <= {last_date}) IS TRUE"
+    return f"EXISTS (SELECT 1 FROM bank_transfer AS mark WHERE {where})"  # noqa: S608
+
+
+def _marked_by_entry(last_date: str) -> tuple[str, str]:
+    """Return the clauses that select the payouts that an entry sends, and the sent ones that it returns.
+
+    If a payout's debit has not been recognized, its return cancels out against that debit in the explanation.
+    """
+    returned = f"return_entry_id = bank_transfer.id AND {_is_booked('sent_entry_id', last_date)}"
+    return "FROM payout WHERE sent_entry_id = bank_transfer.id", f"FROM payout WHERE {returned}"
+
+
+_MARKS_PAYOUT = " OR ".join(f"EXISTS (SELECT 1 {clauses})" for clauses in _marked_by_entry("$8"))
+_PAID_BY_HAND = f"""
+resolution = {PayoutResolution.PAID_BY_HAND:d} AND resolved_at_us <= $2 AND withdrawn_sequence > 0
+"""
+_PAYOUT_DEBTS = {
+    "withdrawn_sequence BETWEEN 1 AND $4 AND replaced_by = ''": 1,
+    _is_booked("sent_entry_id", "$3"): -1,
+    f"{_is_booked('return_entry_id', '$3')} AND {_is_booked('sent_entry_id', '$3')}": 1,
+    f"{_PUT_BACK} AND resolved_sequence BETWEEN 1 AND $4": -1,
+    _PAID_BY_HAND: -1,
+}
+"""What can have happened to a payout, and how that changes the debt. A replacement takes over the withdrawal."""
+_PAYOUT_DEBT = " + ".join(f"CASE WHEN {event} THEN {sign} ELSE 0 END" for event, sign in _PAYOUT_DEBTS.items())
 _ENTRY_FACTS = _flags(
     {
         EntryFacts.CREDIT: "is_credit",
@@ -97,6 +151,7 @@ _ENTRY_FACTS = _flags(
         EntryFacts.SET_ASIDE: f"is_reversal OR {_HAS_STOPPED_WAITING} OR ({_IS_DOUBTFUL})",
         EntryFacts.CASH_PAID_IN: f"is_dismissed AND disposition = {Disposition.CASH_PAID_IN:d}",
         EntryFacts.EARLIER: "booking_date < $7",
+        EntryFacts.OF_PAYOUT: _MARKS_PAYOUT,
     }
 )
 _IS_TOP_UP = """
@@ -149,7 +204,7 @@ class BooksReader:
         """Return the newest ``limit`` of those transactions whose facts are ``wanted``, newest first."""
         select = f"""
         SELECT sequence, {_FUNDING_FACTS} FROM decision WHERE {_FUNDING} AND {_CREDITS_NO_TRANSFER}
-        AND CAST({_FUNDING_FACTS} AS text) IN ({{7}}) ORDER BY sequence + 0 DESC LIMIT $8
+        AND CAST({_FUNDING_FACTS} AS text) IN ({{8}}) ORDER BY sequence + 0 DESC LIMIT $9
         """  # noqa: S608
         rows = await self._query(self._with_lists(select), *_funding_values(scope), _numbers(wanted), limit)
         decisions = await self.load_decisions([sequence for sequence, _ in rows])
@@ -195,6 +250,47 @@ class BooksReader:
             for transfer_id, facts in await self._query(self._with_lists(select), *values)
             for transfer in await self._select(BANK_TRANSFER, "WHERE id = $1", transfer_id)
         ]
+
+    # -- payouts ----------------------------------------------------------------
+
+    async def sum_paid_by_hand(self, scope: PayoutScope) -> list[tuple[bool, int]]:
+        """Return the sums of the payouts that staff have paid by hand, by whether they paid in cash."""
+        select = f"SELECT is_cash, {_SUMS} FROM payout WHERE bank = $1 AND {_PAID_BY_HAND} GROUP BY 1"  # noqa: S608
+        rows = await self._query(select, scope.bank, scope.until_us)
+        return [(bool(is_cash), sum_minor) for is_cash, sum_minor in _join_sums(rows)]
+
+    async def list_paid_by_hand(self, scope: PayoutScope) -> list[Payout]:
+        """Return those payouts."""
+        clauses = f"WHERE bank = $1 AND {_PAID_BY_HAND} ORDER BY id"
+        return await self._select(PAYOUT, clauses, scope.bank, scope.until_us)
+
+    async def list_payout_losses(self, scope: PayoutScope) -> list[tuple[BankTransfer, int]]:
+        """Return each debit that exceeds its payouts, and each return that falls short, with the difference."""
+        sent, returned = (f"(SELECT sum(payout.amount_minor) {clauses})" for clauses in _marked_by_entry("$2"))
+        select = f"""
+        SELECT id, CASE WHEN is_credit THEN {returned} - amount_minor ELSE amount_minor - {sent} END
+        FROM bank_transfer WHERE bank = $1 AND {IS_PAYOUT_PROBLEM} AND (is_counted AND booking_date <= $2) IS TRUE
+        """  # noqa: S608
+        losses = {
+            key: int(minor) for key, minor in await self._query(select, scope.bank, scope.last_date) if minor
+        }
+        found = await select_in(self._select, BANK_TRANSFER, "id", losses)
+        return [(transfer, losses[transfer.id]) for transfer in sorted(found, key=lambda transfer: transfer.id)]
+
+    async def list_payout_debts(self, scope: PayoutScope, after: str) -> tuple[list[tuple[Payout, int]], str]:
+        """Return what is owed for the payouts of one step, unless it is zero, in the order of their IDs.
+
+        Also return the step's last ID, which is empty for the last step.
+        """
+        select = f"SELECT id FROM payout WHERE id > $1 ORDER BY id LIMIT 1 OFFSET {STEP_ROWS - 1}"  # noqa: S608
+        last = next((key for (key,) in await self._query(select, after)), "")
+        select = f"""
+        SELECT id, {_PAYOUT_DEBT} FROM payout WHERE bank = $1 AND id > $5 AND id <= $6 AND {_PAYOUT_DEBT} <> 0
+        """  # noqa: S608
+        values = scope.bank, scope.until_us, scope.last_date, scope.until, after, last or "g"
+        signs = {key: int(sign) for key, sign in await self._query(select, *values)}
+        found = sorted(await select_in(self._select, PAYOUT, "id", signs), key=lambda payout: payout.id)
+        return [(payout, signs[payout.id] * payout.amount_minor) for payout in found], last
 
     # -- the registry as of a chain entry ---------------------------------------
 
@@ -264,7 +360,8 @@ def _strings(strings: Iterable[str]) -> str:
 
 
 def _funding_values(scope: FundingScope) -> tuple[Any, ...]:
-    return scope.bank, scope.after, scope.until, scope.start_us, _strings(scope.cashiers), _numbers(scope.credited)
+    lists = _strings(scope.cashiers), _numbers(scope.credited), _numbers(scope.withdrawn)
+    return scope.bank, scope.after, scope.until, scope.start_us, *lists
 
 
 def _entry_values(scope: EntryScope, first: Position, before: Position) -> tuple[Any, ...]:

@@ -71,6 +71,23 @@ class PayoutReader:
         )
         return {PayoutState(state): (count, int(sum_minor)) for state, count, sum_minor in rows}
 
+    async def runs_with(self, states: Iterable[PayoutState]) -> set[str]:
+        """Return the IDs of the runs that have a payout in one of the ``states``."""
+        select = "SELECT DISTINCT run_id FROM payout WHERE indexed_state = $1"
+        return {run_id for state in states for (run_id,) in await self._query(select, int(state))}
+
+    async def waiting_since(self, bank: str, state: PayoutState) -> int | None:
+        """Return when the oldest of a bank's payouts in a state began to wait, or None if there is none.
+
+        A payout waits from the start of its run, or else from its creation.
+        """
+        select = """
+        SELECT min(coalesce((SELECT started_at_us FROM payout_run WHERE id = run_id), created_at_us))
+        FROM payout WHERE indexed_state = $1 AND bank = $2
+        """
+        [(since_us,)] = await self._query(select, int(state), bank)
+        return None if since_us is None else int(since_us)
+
     async def load_run(self, run_id: str) -> PayoutRun | None:
         """Return the run with this ID, or None."""
         return next(iter(await self._select(PAYOUT_RUN, "WHERE id = $1", run_id)), None)

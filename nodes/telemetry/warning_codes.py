@@ -36,6 +36,9 @@ class WarningCode(StrEnum):
     CAP_NEARLY_REACHED = auto()
     SHORTFALL = auto()
     BANK_STATEMENT_OVERDUE = auto()
+    PAYOUT_OVERDUE = auto()
+    PAYOUT_UNRESOLVED = auto()
+    PAYOUT_MISMATCH = auto()
     COMMIT_LOG_BEHIND = auto()
     COMMIT_LOG_HUNG = auto()
     COMMIT_LOG_UNWRITABLE = auto()
@@ -116,3 +119,13 @@ def add_warning(status: "GetStatusResponse", code: WarningCode, text: str, subje
 def read_warnings(status: "GetStatusResponse") -> list[NodeWarning]:
     """Return all warnings in ``status``."""
     return [NodeWarning(WarningCode(sent.code), sent.text, sent.subject) for sent in status.coded_warnings]
+
+
+REAL_MONEY_WARNINGS = (
+    WarningCode.SHORTFALL,
+    WarningCode.BANK_STATEMENT_OVERDUE,
+    WarningCode.PAYOUT_OVERDUE,
+    WarningCode.PAYOUT_UNRESOLVED,
+    WarningCode.PAYOUT_MISMATCH,
+)
+"""The warnings for the treasurer, which say nothing about the health of the nodes."""

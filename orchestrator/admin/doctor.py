@@ -33,7 +33,7 @@ from nodes.health.status import find_warnings, format_age, is_down, is_gateway_s
 from nodes.security.provider_check import Finding, check_provider
 from nodes.storage.commit_log import list_set_aside
 from nodes.storage.errors import DatabaseError
-from nodes.telemetry.warning_codes import WarningCode
+from nodes.telemetry.warning_codes import REAL_MONEY_WARNINGS, WarningCode
 from orchestrator.admin.client import load_operator_tls
 from orchestrator.admin.money.audit import find_unlisted_running, find_unlisted_stopped
 from orchestrator.admin.monitoring.drift import check_applied_settings, check_drift
@@ -69,8 +69,6 @@ DISK_FULL = 16 * 1024**2
 _FORECAST_YEARS_MAX = 5
 _LEFTOVERS = ("*.before-recovery-*", "before-restore-*", "*.migrated", "replaced")
 """The names in state/ of what a recovery, or a restore or a migration of release 2.0, has replaced."""
-_ADVISORY_WARNINGS = (WarningCode.SHORTFALL, WarningCode.BANK_STATEMENT_OVERDUE)
-"""These warnings concern the real money, and not a fault of the cluster."""
 _EDITABLE_CLAIMS = ("preferred_username", "name", "nickname", "upn")
 _FRESH_LOGIN_EFFECTS = {
     "assumed": "the gateway cannot verify that users enter their credentials again before they grant a mandate",
@@ -541,7 +539,7 @@ def _check_deployment(config: ClusterConfig) -> Iterator[CheckResult]:
 
 
 def _check_nodes(nodes: Nodes, advice: str = "run `cluster status` for details") -> Iterator[CheckResult]:
-    advisories = [warning for node in nodes for warning in node.warnings if warning.code in _ADVISORY_WARNINGS]
+    advisories = [warning for node in nodes for warning in node.warnings if warning.code in REAL_MONEY_WARNINGS]
     nodes = [replace(node, warnings=[it for it in node.warnings if it not in advisories]) for node in nodes]
     if exit_code(nodes):
         causes = [f"{node.name}: {node.reason}" for node in nodes if node.reason]

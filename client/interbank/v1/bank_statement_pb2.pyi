@@ -127,6 +127,20 @@ class _BankTransferStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapp
     """An earlier part of the same upload contains the entry."""
     BANK_TRANSFER_STATE_BEFORE_START: _BankTransferState.ValueType  # 13
     """The entry precedes the account's first imported statement, so it is neither recorded nor credited."""
+    BANK_TRANSFER_STATE_PAYOUT_SENT: _BankTransferState.ValueType  # 14
+    """The debit marks a payout, or the open payouts of a run, as sent."""
+    BANK_TRANSFER_STATE_PAYOUT_RETURNED: _BankTransferState.ValueType  # 15
+    """The credit is a payout that has come back, and is never credited. It stays in the unmatched list until the
+    payout is resolved.
+    """
+    BANK_TRANSFER_STATE_PAYOUT_DIVERTED: _BankTransferState.ValueType  # 16
+    """The debit names a payout, but went to another IBAN. Like the next two states, it is never credited, and stays
+    in the unmatched list until it is dismissed.
+    """
+    BANK_TRANSFER_STATE_PAYOUT_PAID_TWICE: _BankTransferState.ValueType  # 17
+    """The debit pays a payout that had already been sent, put back, replaced or paid by hand."""
+    BANK_TRANSFER_STATE_PAYOUT_MISMATCH: _BankTransferState.ValueType  # 18
+    """The entry names a payout or a run, but has another amount, or that payout is unknown or was in no file."""
 
 class BankTransferState(_BankTransferState, metaclass=_BankTransferStateEnumTypeWrapper):
     """What has become of an entry of a statement."""
@@ -164,6 +178,20 @@ BANK_TRANSFER_STATE_REPEATED: BankTransferState.ValueType  # 12
 """An earlier part of the same upload contains the entry."""
 BANK_TRANSFER_STATE_BEFORE_START: BankTransferState.ValueType  # 13
 """The entry precedes the account's first imported statement, so it is neither recorded nor credited."""
+BANK_TRANSFER_STATE_PAYOUT_SENT: BankTransferState.ValueType  # 14
+"""The debit marks a payout, or the open payouts of a run, as sent."""
+BANK_TRANSFER_STATE_PAYOUT_RETURNED: BankTransferState.ValueType  # 15
+"""The credit is a payout that has come back, and is never credited. It stays in the unmatched list until the
+payout is resolved.
+"""
+BANK_TRANSFER_STATE_PAYOUT_DIVERTED: BankTransferState.ValueType  # 16
+"""The debit names a payout, but went to another IBAN. Like the next two states, it is never credited, and stays
+in the unmatched list until it is dismissed.
+"""
+BANK_TRANSFER_STATE_PAYOUT_PAID_TWICE: BankTransferState.ValueType  # 17
+"""The debit pays a payout that had already been sent, put back, replaced or paid by hand."""
+BANK_TRANSFER_STATE_PAYOUT_MISMATCH: BankTransferState.ValueType  # 18
+"""The entry names a payout or a run, but has another amount, or that payout is unknown or was in no file."""
 Global___BankTransferState: typing_extensions.TypeAlias = BankTransferState
 
 @typing.final
@@ -469,6 +497,7 @@ class BankTransfer(google.protobuf.message.Message):
     IS_RECORDED_FIELD_NUMBER: builtins.int
     IS_RETRY_FIELD_NUMBER: builtins.int
     DISPOSITION_FIELD_NUMBER: builtins.int
+    PAYOUT_REFERENCE_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The identity of the transfer. It is empty for an entry that is never recorded."""
     state: Global___BankTransferState.ValueType
@@ -489,10 +518,13 @@ class BankTransfer(google.protobuf.message.Message):
     """In a preview, true for a matched transfer whose deposit was declined earlier, and which an import tries again."""
     disposition: Global___TransferDisposition.ValueType
     """For `BANK_TRANSFER_STATE_DISMISSED`, why the credit is not deposited, if staff have said so."""
+    payout_reference: builtins.str
+    """The ID of the payout or of the payout run that the entry concerns, if there is one."""
     @property
     def entry(self) -> Global___BankStatementEntry:
         """The entry. Its `account` is the account that has been credited, that the bank has declined, or that is to be
         credited. For any other recorded transfer, it is the account that the reference names, if there is one.
+        For the entry of a single payout, it is the payout's account.
         """
 
     def __init__(
@@ -508,9 +540,10 @@ class BankTransfer(google.protobuf.message.Message):
         is_recorded: builtins.bool = ...,
         is_retry: builtins.bool = ...,
         disposition: Global___TransferDisposition.ValueType = ...,
+        payout_reference: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["entry", b"entry"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "disposition", b"disposition", "entry", b"entry", "id", b"id", "is_recorded", b"is_recorded", "is_retry", b"is_retry", "name", b"name", "reason", b"reason", "state", b"state", "transaction_id", b"transaction_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "disposition", b"disposition", "entry", b"entry", "id", b"id", "is_recorded", b"is_recorded", "is_retry", b"is_retry", "name", b"name", "payout_reference", b"payout_reference", "reason", b"reason", "state", b"state", "transaction_id", b"transaction_id"]) -> None: ...
 
 Global___BankTransfer: typing_extensions.TypeAlias = BankTransfer
 

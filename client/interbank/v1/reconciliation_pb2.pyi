@@ -43,20 +43,22 @@ class _ReconciliationLineEnumTypeWrapper(google.protobuf.internal.enum_type_wrap
     RECONCILIATION_LINE_OTHER_CREDITS: _ReconciliationLine.ValueType  # 8
     """The credits that are owed to nobody, such as the operator's own money, and those that were sent back or reversed."""
     RECONCILIATION_LINE_OTHER_DEBITS: _ReconciliationLine.ValueType  # 9
-    """The debits of the real account, such as fees, recalls and payouts."""
+    """The debits of the real account, such as fees and recalls, other than those that mark payouts as sent."""
     RECONCILIATION_LINE_CORRECTIONS: _ReconciliationLine.ValueType  # 10
     """The corrections with which statements were imported, unless a later statement has filled the gap."""
     RECONCILIATION_LINE_OTHER_DEPOSITS: _ReconciliationLine.ValueType  # 11
     """The deposits for which neither cash nor a bank transfer has arrived, such as allowances."""
     RECONCILIATION_LINE_OTHER_WITHDRAWALS: _ReconciliationLine.ValueType  # 12
-    """The withdrawals that were not paid in cash, such as payouts."""
+    """The withdrawals that were not paid in cash. A payout belongs to them only once it has been paid by hand."""
     RECONCILIATION_LINE_CREDITED_WITHOUT_ENTRY: _ReconciliationLine.ValueType  # 13
     """The deposits of bank transfers that are not part of the real account's balance, or were booked later."""
     RECONCILIATION_LINE_OTHER_BANKS: _ReconciliationLine.ValueType  # 14
     """The payments to the cluster's other banks, less the payments from them."""
+    RECONCILIATION_LINE_PAYOUTS: _ReconciliationLine.ValueType  # 15
+    """The payouts that have left a wallet but not the real account, or that have come back."""
 
 class ReconciliationLine(_ReconciliationLine, metaclass=_ReconciliationLineEnumTypeWrapper):
-    """A line of a reconciliation. The lines 1 to 3 are owed, the lines 4 to 6 are held, and the rest explain the surplus."""
+    """A line of a reconciliation. The lines 1 to 3 and 15 are owed, 4 to 6 are held, and the rest explain the surplus."""
 
 RECONCILIATION_LINE_UNSPECIFIED: ReconciliationLine.ValueType  # 0
 RECONCILIATION_LINE_MEMBERS: ReconciliationLine.ValueType  # 1
@@ -76,17 +78,19 @@ RECONCILIATION_LINE_STARTING_SURPLUS: ReconciliationLine.ValueType  # 7
 RECONCILIATION_LINE_OTHER_CREDITS: ReconciliationLine.ValueType  # 8
 """The credits that are owed to nobody, such as the operator's own money, and those that were sent back or reversed."""
 RECONCILIATION_LINE_OTHER_DEBITS: ReconciliationLine.ValueType  # 9
-"""The debits of the real account, such as fees, recalls and payouts."""
+"""The debits of the real account, such as fees and recalls, other than those that mark payouts as sent."""
 RECONCILIATION_LINE_CORRECTIONS: ReconciliationLine.ValueType  # 10
 """The corrections with which statements were imported, unless a later statement has filled the gap."""
 RECONCILIATION_LINE_OTHER_DEPOSITS: ReconciliationLine.ValueType  # 11
 """The deposits for which neither cash nor a bank transfer has arrived, such as allowances."""
 RECONCILIATION_LINE_OTHER_WITHDRAWALS: ReconciliationLine.ValueType  # 12
-"""The withdrawals that were not paid in cash, such as payouts."""
+"""The withdrawals that were not paid in cash. A payout belongs to them only once it has been paid by hand."""
 RECONCILIATION_LINE_CREDITED_WITHOUT_ENTRY: ReconciliationLine.ValueType  # 13
 """The deposits of bank transfers that are not part of the real account's balance, or were booked later."""
 RECONCILIATION_LINE_OTHER_BANKS: ReconciliationLine.ValueType  # 14
 """The payments to the cluster's other banks, less the payments from them."""
+RECONCILIATION_LINE_PAYOUTS: ReconciliationLine.ValueType  # 15
+"""The payouts that have left a wallet but not the real account, or that have come back."""
 Global___ReconciliationLine: typing_extensions.TypeAlias = ReconciliationLine
 
 class _ReconciliationItemKind:
@@ -136,6 +140,16 @@ class _ReconciliationItemKindEnumTypeWrapper(google.protobuf.internal.enum_type_
     """A withdrawal from `account`."""
     RECONCILIATION_ITEM_KIND_OTHER_BANK: _ReconciliationItemKind.ValueType  # 20
     """The payments to the bank `name`, less the payments from that bank."""
+    RECONCILIATION_ITEM_KIND_OPEN_PAYOUT: _ReconciliationItemKind.ValueType  # 21
+    """A payout from `account` that has not left the real account."""
+    RECONCILIATION_ITEM_KIND_RETURNED_PAYOUT: _ReconciliationItemKind.ValueType  # 22
+    """A payout from `account` that has come back."""
+    RECONCILIATION_ITEM_KIND_PAYOUT_IN_WALLET: _ReconciliationItemKind.ValueType  # 23
+    """A payout that has left the real account, although its money is in `account`, usually after a step back."""
+    RECONCILIATION_ITEM_KIND_PAID_BY_HAND: _ReconciliationItemKind.ValueType  # 24
+    """A payout from `account` that staff have paid by hand."""
+    RECONCILIATION_ITEM_KIND_PAYOUT_ENTRY: _ReconciliationItemKind.ValueType  # 25
+    """The debit or the return of payouts. Among the other debits, it is what differs from those payouts, such as a fee."""
 
 class ReconciliationItemKind(_ReconciliationItemKind, metaclass=_ReconciliationItemKindEnumTypeWrapper):
     """What an item of a reconciliation is."""
@@ -181,6 +195,16 @@ RECONCILIATION_ITEM_KIND_WITHDRAWAL: ReconciliationItemKind.ValueType  # 19
 """A withdrawal from `account`."""
 RECONCILIATION_ITEM_KIND_OTHER_BANK: ReconciliationItemKind.ValueType  # 20
 """The payments to the bank `name`, less the payments from that bank."""
+RECONCILIATION_ITEM_KIND_OPEN_PAYOUT: ReconciliationItemKind.ValueType  # 21
+"""A payout from `account` that has not left the real account."""
+RECONCILIATION_ITEM_KIND_RETURNED_PAYOUT: ReconciliationItemKind.ValueType  # 22
+"""A payout from `account` that has come back."""
+RECONCILIATION_ITEM_KIND_PAYOUT_IN_WALLET: ReconciliationItemKind.ValueType  # 23
+"""A payout that has left the real account, although its money is in `account`, usually after a step back."""
+RECONCILIATION_ITEM_KIND_PAID_BY_HAND: ReconciliationItemKind.ValueType  # 24
+"""A payout from `account` that staff have paid by hand."""
+RECONCILIATION_ITEM_KIND_PAYOUT_ENTRY: ReconciliationItemKind.ValueType  # 25
+"""The debit or the return of payouts. Among the other debits, it is what differs from those payouts, such as a fee."""
 Global___ReconciliationItemKind: typing_extensions.TypeAlias = ReconciliationItemKind
 
 @typing.final

@@ -40,6 +40,16 @@ class State(IntEnum):
     REVERSED = 11
     REPEATED = 12
     BEFORE_START = 13
+    PAYOUT_SENT = 14
+    PAYOUT_RETURNED = 15
+    PAYOUT_DIVERTED = 16
+    PAYOUT_PAID_TWICE = 17
+    PAYOUT_MISMATCH = 18
+
+
+DEBIT_STATES = State.DEBIT, State.PAYOUT_SENT
+"""The debits that need no decision."""
+PAYOUT_FAULTS = State.PAYOUT_DIVERTED, State.PAYOUT_PAID_TWICE, State.PAYOUT_MISMATCH
 
 
 class Disposition(IntEnum):
@@ -67,6 +77,11 @@ class StatementEntry(Record, frozen=True):
     is_return: bool = False
     reference: str = ""
     """The member's reference in the text, or an empty string if the text has none or several."""
+    end_to_end_id: str = ""
+    counterparty_iban: str = ""
+    file_ids: str = ""
+    payout_reference: str = ""
+    """The ID of the payout, or else of the payout run, that the entry names."""
 
     @property
     def undoes_transfer(self) -> bool:
@@ -117,6 +132,11 @@ class BankTransfer(Record, frozen=True):
     """The booking date of the reversal that has taken this credit back, unless staff had already dismissed it."""
     credit_id: str = ""
     """The ID of the credit that this reversal takes back. The pairs that release 3.1 made lack both fields."""
+    payout_reference: str = ""
+    """The ID of the payout or of the run that the entry concerns. Such an entry keeps no name and no text."""
+    payout_state: int = 0
+    """The `State` of an entry with a ``payout_reference`` (`nodes.core.closed_loop.payout_entries`)."""
+    has_counterparty_iban: bool = False
 
     @property
     def signed_minor(self) -> int:
@@ -140,6 +160,7 @@ def state_of(transfer: BankTransfer, outcome: Decision | None) -> State:
     states = (
         (outcome and outcome.is_committed, State.CREDITED),
         (transfer.is_dismissed, State.DISMISSED),
+        (transfer.payout_state, State(transfer.payout_state or State.PAYOUT_MISMATCH)),
         (not (transfer.is_credit or transfer.is_open), State.DEBIT),
         (transfer.is_foreign, State.FOREIGN_CURRENCY),
         (transfer.is_reversal, State.REVERSAL),
@@ -187,6 +208,8 @@ def transfer_of(entry: StatementEntry, iban: str, bank: str, currency: str) -> B
         is_open=entry.is_credit or entry.undoes_transfer,
         text=entry.text,
         counterparty=entry.counterparty,
+        payout_reference=entry.payout_reference,
+        has_counterparty_iban=bool(entry.counterparty_iban),
     )
 
 
@@ -233,6 +256,7 @@ def pair_entries(
         return paired
 
     # These traits never decide how many entries are new, but only which of several equal ones.
+    pair_by(lambda transfer: transfer.payout_reference)
     # A return may have the bank's reference and the name of the entry that it undoes.
     pair_by(lambda transfer: (key := _bank_key(transfer)) and (key, transfer.is_reversal))
     pair_by(_bank_key)
@@ -256,7 +280,11 @@ def pair_entries(
 
 def _update(record: BankTransfer, stated: BankTransfer) -> BankTransfer:
     """Mark an unresolved record as a reversal, if only a later export says that it is one."""
-    if stated.is_reversal and not record.is_reversal and (record.is_open or not record.is_credit):
+    if (
+        stated.is_reversal
+        and not (record.is_reversal or record.payout_state)
+        and (record.is_open or not record.is_credit)
+    ):
         return replace(record, is_reversal=True, is_open=True)
     return record
 
@@ -282,7 +310,7 @@ def number_entries(transfers: Sequence[BankTransfer], used_ids: Collection[str])
     """Give each entry without an ID the first one that is free. The order of the export does not matter."""
     numbers, numbered = defaultdict[object, Iterator[int]](lambda: count(1)), list(transfers)
     new = [
-        (it.is_reversal, _fold(it.counterparty), _bank_key(it), index)
+        (it.is_reversal, it.payout_reference, _fold(it.counterparty), _bank_key(it), index)
         for index, it in enumerate(transfers)
         if not it.id
     ]
@@ -318,7 +346,7 @@ def find_reversed(transfers: Iterable[BankTransfer], new_ids: Collection[str]) -
     """
     by_amount, pairs = defaultdict[int, list[BankTransfer]](list), dict[str, str]()
     for transfer in transfers:
-        if not (transfer.is_reversed or transfer.is_foreign):
+        if not (transfer.is_reversed or transfer.is_foreign or transfer.payout_state):
             by_amount[transfer.amount_minor].append(transfer)
     for group in by_amount.values():
         if not (reversals := [it for it in group if it.is_reversal and not it.is_credit]):

@@ -7,15 +7,16 @@ release 3.1 recorded before the first statement, so its money is part of the ope
 
     Owed        MEMBERS, STALLS         their balances. A cashier's balance is owed to nobody.
                 WAITING_CREDITS         booked or earlier credits that are not credited, dismissed or reversed
+                PAYOUTS                 payouts - their debits + their returns - those put back or paid by hand
     Held        REAL_ACCOUNT            the opening balance + booked entries + corrections
                 CASH_IN_DRAWERS         the floats' sizes - the cashiers' balances
                 CASH_IN_OFFICE          cash deposits - cash withdrawals - the floats' sizes - cash paid in
     Explained   STARTING_SURPLUS        the opening balance - what was owed, or counted as cash, before it
                 OTHER_CREDITS           booked credits that are dismissed or reversed, other than cash paid in
-                OTHER_DEBITS            - booked debits
+                OTHER_DEBITS            - booked debits that send no payout, and the fees kept from returns
                 CORRECTIONS             corrections that no later statement has filled
                 OTHER_DEPOSITS          - deposits that are neither cash nor bank transfers
-                OTHER_WITHDRAWALS       withdrawals that are not cash
+                OTHER_WITHDRAWALS       withdrawals other than cash and payouts + payouts transferred by hand
                 CREDITED_WITHOUT_ENTRY  - bank transfers that are credited but not booked
                 OTHER_BANKS             payments to other banks - payments from them
 
@@ -31,6 +32,8 @@ from datetime import date, timedelta
 from enum import IntEnum, IntFlag, auto
 from typing import NamedTuple
 
+PAYOUT_OPEN_US_MAX = 7 * 86_400_000_000
+"""A payout that has been open for longer is overdue."""
 STATEMENT_DAYS_MAX = 7
 """The most days by which the imported day may precede today."""
 
@@ -52,9 +55,10 @@ class Line(IntEnum):
     OTHER_WITHDRAWALS = 12
     CREDITED_WITHOUT_ENTRY = 13
     OTHER_BANKS = 14
+    PAYOUTS = 15
 
 
-OWED = Line.MEMBERS, Line.STALLS, Line.WAITING_CREDITS
+OWED = Line.MEMBERS, Line.STALLS, Line.WAITING_CREDITS, Line.PAYOUTS
 HELD = Line.REAL_ACCOUNT, Line.CASH_IN_DRAWERS, Line.CASH_IN_OFFICE
 
 Signs = Mapping[Line, int]
@@ -64,6 +68,10 @@ OPENING_BALANCE: Signs = {Line.REAL_ACCOUNT: 1, Line.STARTING_SURPLUS: 1}
 CORRECTION: Signs = {Line.REAL_ACCOUNT: 1, Line.CORRECTIONS: 1}
 EARLIER_CASH: Signs = {Line.CASH_IN_OFFICE: -1, Line.STARTING_SURPLUS: -1}
 NET_PAID_TO_BANK: Signs = {Line.OTHER_BANKS: 1}
+PAID_BY_HAND: Signs = {Line.PAYOUTS: -1, Line.OTHER_WITHDRAWALS: 1}
+PAID_IN_CASH: Signs = {Line.PAYOUTS: -1, Line.CASH_IN_OFFICE: -1}
+PAYOUT_LOSS: Signs = {Line.PAYOUTS: 1, Line.OTHER_DEBITS: -1}
+"""What a debit has beyond the payouts that it sends, or what a return lacks."""
 BANK_TOTAL: Signs = {Line.MEMBERS: 1}
 """The sum of all balances. The next three only move parts of it between lines, and leave the surplus unchanged."""
 STALL_BALANCE: Signs = {Line.MEMBERS: -1, Line.STALLS: 1}
@@ -84,6 +92,8 @@ class EntryFacts(IntFlag):
     CASH_PAID_IN = auto()
     EARLIER = auto()
     """It is dated before the first statement."""
+    OF_PAYOUT = auto()
+    """It has marked a payout as sent, or has marked a sent payout as returned."""
 
 
 class FundingFacts(IntFlag):
@@ -95,10 +105,17 @@ class FundingFacts(IntFlag):
     OF_CASHIER = auto()
     EARLIER = auto()
     """It was decided before the first day of the first statement."""
+    OF_PAYOUT = auto()
+    """It withdraws the money of a payout, or puts it back."""
 
 
 def classify_entry(facts: EntryFacts) -> Signs:
     """Return the lines of an entry's amount, which is never negative."""
+    is_payout = EntryFacts.OF_PAYOUT in facts and EntryFacts.CREDITED not in facts
+    return _classify_payout_entry(facts) if is_payout else _classify_other_entry(facts)
+
+
+def _classify_other_entry(facts: EntryFacts) -> Signs:
     is_booked = EntryFacts.BOOKED in facts
     if EntryFacts.CREDIT not in facts:
         return {Line.REAL_ACCOUNT: -1, Line.OTHER_DEBITS: -1} if is_booked else {}
@@ -120,9 +137,18 @@ def classify_entry(facts: EntryFacts) -> Signs:
     return {Line.STARTING_SURPLUS: -1, **signs} if EntryFacts.FORMER in facts or is_earlier_debt else {}
 
 
+def _classify_payout_entry(facts: EntryFacts) -> Signs:
+    sign = 1 if EntryFacts.CREDIT in facts else -1
+    if EntryFacts.BOOKED in facts:
+        return {Line.REAL_ACCOUNT: sign, Line.PAYOUTS: sign}
+    return {Line.STARTING_SURPLUS: -sign, Line.PAYOUTS: sign} if EntryFacts.FORMER in facts else {}
+
+
 def classify_funding(facts: FundingFacts, *, has_account: bool) -> Signs:
     """Return the line of a transaction's amount. ``has_account`` says whether there is a first statement."""
     sign = -1 if FundingFacts.WITHDRAWAL in facts else 1
+    if FundingFacts.OF_PAYOUT in facts:
+        return {Line.PAYOUTS: -sign}
     if facts & (FundingFacts.MARKED_AS_CASH | FundingFacts.OF_CASHIER):
         return {Line.CASH_IN_OFFICE: sign}
     if FundingFacts.EARLIER in facts or (FundingFacts.INITIAL_BALANCE in facts and not has_account):

@@ -35,7 +35,7 @@ from nodes.health.status import (
     seconds_since,
     stale_credentials,
 )
-from nodes.telemetry.warning_codes import NodeWarning, WarningCode
+from nodes.telemetry.warning_codes import REAL_MONEY_WARNINGS, NodeWarning, WarningCode
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import render_table
 from orchestrator.output.errors import AUDIT_FAILED
@@ -148,8 +148,7 @@ def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
         return warning.code in (
             WarningCode.COMMIT_LOG_BEHIND,
             WarningCode.TRANSACTION_LOG_BEHIND,
-            WarningCode.SHORTFALL,
-            WarningCode.BANK_STATEMENT_OVERDUE,
+            *REAL_MONEY_WARNINGS,
             WarningCode.ALERTS_FAILING,
             WarningCode.HEARTBEAT_FAILING,
             *_INSPECTION_WARNINGS,

@@ -149,12 +149,14 @@ def _refuse(refusal: "StatementRefusal", output: str, currency: str) -> NoReturn
 
 
 def _show_preview(preview: "PreviewStatementResponse", groups: "Transfers", currency: str) -> None:
-    from nodes.bank_statements.transfers import describe_early, describe_retries
+    from nodes.bank_statements.transfers import describe_early, describe_payout_faults, describe_retries
 
     if preview.starts_account:
         click.echo("this import starts the account, so earlier days cannot be imported afterwards", err=True)
     click.echo(f"credited earlier: {_total(groups.credited, currency)}", err=True)
     click.echo(f"to credit: {_total(groups.due, currency)}", err=True)
+    if faults := describe_payout_faults(transfer.state for transfer in groups.to_dismiss):
+        click.echo(f"WARNING: {faults}", err=True)
     if groups.early_minor:
         click.echo(describe_early(groups.early_minor, currency), err=True)
     if groups.retried_minor:

@@ -15,11 +15,12 @@ from nodes.bank_statements.transfers import (
     DISPOSITIONS,
     closing_part,
     count_and_total,
+    describe_payout_faults,
     describe_retries,
     describe_state,
     fingerprint,
 )
-from nodes.core.closed_loop.bank_transfers import State
+from nodes.core.closed_loop.bank_transfers import DEBIT_STATES, State
 from nodes.core.closed_loop.batches import describe_largest, is_final_decline, limit
 from nodes.core.closed_loop.batches import shorten as list_some
 from nodes.gateway.engine import PaymentEngine
@@ -74,10 +75,12 @@ async def _describe_import(request: pb.ImportStatementRequest, scope: Scope) -> 
         if item.transfer
         and item.transfer.id not in credited
         and not (item.transfer.is_reversal or item.transfer.is_foreign)
+        and not item.transfer.payout_state
         and item.state not in (State.CREDITED, State.DISMISSED, State.DEBIT)
     ]
     details = [
         *warn(_describe_correction(request, found)),
+        *warn(describe_payout_faults(item.state for item in items)),
         ("Bank account", f"{iban} ({bank})"),
         ("Booking dates", period),
         ("Closing balance", closing),
@@ -89,6 +92,9 @@ async def _describe_import(request: pb.ImportStatementRequest, scope: Scope) -> 
         ("Credited earlier", add_up([item for item in items if item.state is State.CREDITED])),
         ("Left for staff to resolve", add_up(listed)),
     ]
+    for label, state in ("Payouts sent", State.PAYOUT_SENT), ("Payouts that came back", State.PAYOUT_RETURNED):
+        if group := [item for item in items if item.state is state]:
+            details.append((label, add_up(group)))
     details += _describe_account(request, found)
     if early := [item for item in booked if item.state is State.BEFORE_START and item.entry.is_credit]:
         details.append(("Before the first statement", f"{add_up(early)}, which the import ignores"))
@@ -218,7 +224,7 @@ def _step_of(item: Item, named: str, currency: str, proposed_after: int) -> Prop
         step.state, step.note = proposal_pb2.STEP_STATE_DECLINED, f"{_explain(item)} · {step.note}"
     elif named and item.state in (State.MATCHED, State.UNMATCHED):
         step.state, step.account = proposal_pb2.STEP_STATE_LEFT, named
-    elif item.transfer and item.state not in (State.DISMISSED, State.DEBIT):
+    elif item.transfer and item.state not in (State.DISMISSED, *DEBIT_STATES):
         step.action, step.note = "List as unmatched", f"{_explain(item)} · {step.note}"
         if item.transfer.is_reversal:
             step.action = "List as a reversal"

@@ -13,6 +13,7 @@ from interbank.names import USER_NAME_RULE, is_user_name
 from interbank.sanitize import escape_unprintable, quote
 from interbank.v1 import bank_statement_pb2 as pb
 from nodes.core.closed_loop.bank_transfers import ENTRIES_MAX, BankTransfer, StatementEntry
+from nodes.core.closed_loop.payouts import find_payout_id
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.statements import CorrectionOrder, Part, Statement
 from nodes.core.closed_loop.top_up import find_references
@@ -99,7 +100,11 @@ def _parse_entry(entry: pb.BankStatementEntry, field: str) -> StatementEntry:
     money = entry.amount_minor, entry.currency
     references = find_references(texts[0])
     reference = references.pop() if len(references) == 1 else ""
-    return StatementEntry(entry.booking_date, *money, *flags, bank_reference, *texts, entry.is_return, reference)
+    order = _one_line(entry.end_to_end_id), _one_line(entry.counterparty_iban), _one_line(entry.file_ids)
+    payout_id = find_payout_id(order[0]) or find_payout_id(texts[0])
+    return StatementEntry(
+        entry.booking_date, *money, *flags, bank_reference, *texts, entry.is_return, reference, *order, payout_id
+    )
 
 
 def parse_correction(
@@ -142,7 +147,7 @@ def entry_of(transfer: BankTransfer) -> StatementEntry:
 def entry_to_proto(entry: StatementEntry, account: str) -> pb.BankStatementEntry:
     """Return the message of an entry."""
     fields = asdict(entry)
-    del fields["reference"]
+    del fields["reference"], fields["payout_reference"]
     return pb.BankStatementEntry(**fields, account=account)
 
 

@@ -19,6 +19,7 @@ from interbank.names import format_transaction_id, split_account
 from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1.payment_pb2 import DeclineReason
 from nodes.core.closed_loop.bank_transfers import (
+    DEBIT_STATES,
     BankTransfer,
     Disposition,
     State,
@@ -53,6 +54,7 @@ from nodes.gateway.services.bank_statements.codec import (
     parse_correction,
     parse_statement,
 )
+from nodes.gateway.services.bank_statements.payouts import Marks, find_marks
 from nodes.gateway.services.bulk_funding.attempts import load_outcomes
 from nodes.gateway.services.bulk_funding.preview import read_bank
 from nodes.gateway.services.proposals.action import current_approval
@@ -86,7 +88,8 @@ class Item(NamedTuple):
         """The ``account`` of a `BankTransfer` in bank_statement.proto."""
         if self.outcome and self.state in (State.CREDITED, State.DECLINED):
             return account_of(self.outcome.transaction)
-        return self.transfer.account if self.transfer and (self.stored or self.state is State.MATCHED) else ""
+        is_known = self.stored or self.state is State.MATCHED or (self.transfer and self.transfer.payout_state)
+        return self.transfer.account if self.transfer and is_known else ""
 
     @property
     def is_creditable(self) -> bool:
@@ -110,6 +113,8 @@ class Assessment(NamedTuple):
     items: list[Item]
     paired: list[BankTransfer]
     """The new records of the credits and reversals outside the statement that have just been paired."""
+    marks: Marks
+    """The entries and the payouts that have just been matched."""
 
     @property
     def has_news(self) -> bool:
@@ -119,7 +124,7 @@ class Assessment(NamedTuple):
             for item in self.items
             if (it := item.transfer)
         )
-        return self.plan.account != self.before or bool(self.plan.corrections) or any(is_new)
+        return self.plan.account != self.before or any((self.plan.corrections, *self.marks, *is_new))
 
 
 async def assess(
@@ -152,6 +157,10 @@ async def assess(
     new = [transfer for transfer in stated if transfer.id not in stored]
     new = doubt_equals(new, [transfer for transfer in new if transfer.row_id in outcomes])
     transfers = stored | {transfer.id: transfer for transfer in (*stated, *new)}
+    uploaded = (transfers[key] for key in entries)
+    undeposited = [it for it in uploaded if state_of(it, outcomes.get(it.row_id)) is not State.CREDITED]
+    marks = await find_marks(engine, statement.bank, undeposited, entries)
+    transfers |= {transfer.id: transfer for transfer in marks.transfers}
     paired = await _pair_reversals(engine, transfers, entries, stored.keys(), outcomes)
     transfers |= paired
 
@@ -163,7 +172,7 @@ async def assess(
             transfer, outcome = transfers[found.id], outcomes.get(found.row_id)
             items.append(Item(entry, transfer, state_of(transfer, outcome), outcome, stored.get(found.id)))
     others = [transfer for transfer in paired.values() if transfer.id not in entries]
-    return Assessment(statement, recorded.account, plan, items, others)
+    return Assessment(statement, recorded.account, plan, items, others, marks)
 
 
 async def _read_time_zone(state: GatewayState) -> tzinfo:
@@ -343,7 +352,7 @@ async def read_items(engine: PaymentEngine, transfers: Sequence[BankTransfer]) -
 
 
 def _is_depositable(transfer: BankTransfer) -> bool:
-    return not transfer.is_foreign and 0 < transfer.amount_minor <= PAYMENT_MAX
+    return not (transfer.is_foreign or transfer.payout_state) and 0 < transfer.amount_minor <= PAYMENT_MAX
 
 
 async def read_entries(engine: PaymentEngine, iban: str, first: str) -> dict[str, BankTransfer]:
@@ -439,8 +448,10 @@ async def check_resolution(engine: PaymentEngine, request: pb.ResolveTransferReq
     item, account = await find_item(engine, request.id), ""
     if item is None or (transfer := item.transfer) is None:
         raise NotFound("no imported statement contains this transfer")
-    if item.state is State.DEBIT:
+    if item.state in DEBIT_STATES:
         raise FailedPrecondition("this entry is a debit, which needs no decision")
+    if item.state is State.PAYOUT_RETURNED:
+        raise FailedPrecondition("this entry is a payout that has come back: resolve it under Payouts")
     if request.disposition:
         is_valid = (
             request.disposition in pb.TransferDisposition.values() and transfer.is_credit and not request.account
@@ -498,6 +509,7 @@ def _encode_item(item: Item, name: str, bank: str) -> pb.BankTransfer:
         name=name,
         bank=item.transfer.bank if item.transfer else bank,
         is_recorded=item.stored is not None,
+        payout_reference=item.transfer.payout_reference if item.transfer else "",
         disposition=pb.TransferDisposition.ValueType(item.transfer.disposition if item.transfer else 0),
     )
     if item.outcome and item.state is State.CREDITED:

@@ -1,8 +1,8 @@
 """Turns the transfers on a real bank's statements into deposits (`nodes.core.closed_loop.statements`).
 
-An import records its entries, the account and any correction in one commit, then orders the deposits, and last
-closes the records of the credited transfers. Wherever it stops, each recorded credit therefore has a deposit or is
-in the unmatched list.
+An import records its entries, the account, any correction and the marks of payouts in one commit. It then orders
+the deposits, and last closes the records of the credited transfers. Wherever it stops, each recorded credit
+therefore has a deposit or is in the unmatched list.
 
 An import also retries the declined deposits whose accounts it names. The `Funder` limits a proposal to the
 declines that preceded it, so finishing a proposal never retries a decline that its approver has not seen.
@@ -12,6 +12,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import aclosing, asynccontextmanager
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -45,6 +46,7 @@ from nodes.gateway.services.bank_statements.outcomes import (
     read_items,
     read_outcomes,
 )
+from nodes.gateway.services.bank_statements.payouts import Marks, match_recorded_entries
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payments.submitter import actor_of
 from nodes.gateway.services.proposals.action import runs
@@ -53,6 +55,7 @@ from nodes.rpc.errors import RETRY_AFTER_S, RpcError, Unavailable
 from nodes.storage.copy import pages
 from nodes.storage.gateway_tables import save_bank_transfers
 
+_NO_MARKS = Marks()
 _PAGE_SIZE_MAX = 100
 _PAGE_TOKEN = re.compile(f"([0-9-]{{10}})_({ID_PATTERN})")
 
@@ -121,7 +124,7 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             accounts = [account] if account and account != found.before else []
             if accounts and not found.before:
                 await self._complete_legacy(iban)
-            items = await self._record(found.items, found.paired, accounts, found.plan.corrections)
+            items = await self._record(found.items, found.paired, accounts, found.plan.corrections, found.marks)
             try:
                 await self._deposit(
                     [(item.transfer, item.account) for item in due if item.transfer],
@@ -134,6 +137,7 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             items = await self._record_outcomes(items)
             async for page in page_open_items(self._engine):  # An interrupted call may never be repeated.
                 await self._record([item for item in page if item.state is State.CREDITED])
+            await match_recorded_entries(self._engine)
         return pb.ImportStatementResponse(transfers=await encode_items(self._engine, items, found.statement.bank))
 
     async def ListUnmatchedTransfers(
@@ -227,12 +231,13 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
         others: Sequence[BankTransfer] = (),
         accounts: Sequence[RealAccount] = (),
         corrections: Sequence[Correction] = (),
+        marks: Marks = _NO_MARKS,
     ) -> list[Item]:
         """Store the new or changed transfers and the other records in one commit, and return the updated items."""
         records = [_record_of(item) for item in items]
         changed = [record for item, record in zip(items, records, strict=True) if record and record != item.stored]
-        if (changes := save_bank_transfers([*changed, *others], accounts, corrections)).rows:
-            await self._engine.query(lambda state: state.store.commit(changes))
+        if (changes := save_bank_transfers([*changed, *others], accounts, corrections)).rows or marks.payouts:
+            await self._engine.query(partial(marks.commit, changes))
         return [item._replace(stored=record) for item, record in zip(items, records, strict=True)]
 
 
@@ -242,7 +247,7 @@ def _record_of(item: Item) -> BankTransfer | None:
         return None
     if item.state in (State.CREDITED, State.DISMISSED, State.DEBIT):
         return replace(item.transfer, text=shorten(item.transfer.text)).close(item.outcome)
-    if item.state is State.MATCHED:  # The commit log would keep them long after the deposit.
+    if item.state is State.MATCHED or item.transfer.payout_state:  # The commit log would outlast their erasure.
         return replace(item.transfer, text="", counterparty="")
     if item.stored and (item.stored.text or item.stored.counterparty):  # They are an approver's evidence.
         return replace(item.transfer, text=item.stored.text, counterparty=item.stored.counterparty)

@@ -3,7 +3,8 @@
 The records are read in steps, while payments, deposits and imports continue. Decisions never change, and only
 those up to the cut count. An entry does change when its deposit commits, so the open entries are read first: a
 deposit up to the cut belongs to one of them, or its entry is already closed. An import can add entries anywhere,
-so the entries are added up again if the real account has changed between two steps.
+so the entries are added up again if the real account has changed between two steps. A payout, too, records its
+withdrawal only afterwards, so the withdrawals of the runs that are under way are read first.
 """
 
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
@@ -11,10 +12,14 @@ from dataclasses import dataclass
 from datetime import date, datetime, time, tzinfo
 from functools import partial
 from typing import NamedTuple
+from uuid import UUID
+
+from msgspec.structs import replace
 
 from interbank.sanitize import quote
 from nodes.common.clock import clock
 from nodes.core.closed_loop import reconciliation as rules
+from nodes.core.closed_loop.payouts import Payout, first_payment_id
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.reconciliation import EntryFacts, FundingFacts, Reconciliation, Signs
 from nodes.core.models import BY_GATEWAY
@@ -23,15 +28,24 @@ from nodes.core.users.registry import User
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.bank_statements.outcomes import page_open_items
+from nodes.gateway.services.bulk_funding.attempts import Series, load_series
 from nodes.gateway.services.cash.floats import load_float_minor
 from nodes.gateway.services.payments.lookup import find_window
 from nodes.gateway.services.settlement.accounts import read_closing_balances
 from nodes.gateway.services.settlement.balances import read_closing_total, sum_net_payments
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, NotFound, Unavailable, invalid_fields
-from nodes.storage.books import AFTER_ALL_ENTRIES, BEFORE_ALL_ENTRIES, EntryScope, FundingScope, Position
+from nodes.storage.books import (
+    AFTER_ALL_ENTRIES,
+    BEFORE_ALL_ENTRIES,
+    EntryScope,
+    FundingScope,
+    PayoutScope,
+    Position,
+)
 
 _STEP_MERCHANTS = 100
 _STEP_ACCOUNTS = 2000
+_STEP_PAYOUTS = 250
 
 
 class Cut(NamedTuple):
@@ -135,6 +149,8 @@ class Books:
     credited: dict[str, int]
     """The sequence number of the deposit of each entry that is credited but was still open, by the entry's ID."""
     cashier_changes: list[tuple[int, str, bool]]
+    withdrawn: dict[int, Payout]
+    """The payouts whose records did not show their withdrawals yet, by the sequence numbers of those."""
 
     @classmethod
     async def open(cls, engine: PaymentEngine, cut: Cut) -> "Books":
@@ -152,7 +168,9 @@ class Books:
             if item.outcome.sequence <= cut.window.until and item.transfer.bank == cut.bank
         }
         changes = await engine.read(lambda state: state.store.books.read_cashier_changes(cut.entry))
-        return cls(engine, cut, total_minor, await engine.read(partial(load_real_money, cut)), credited, changes)
+        withdrawn = await _read_unrecorded_withdrawals(engine, cut)
+        real = await engine.read(partial(load_real_money, cut))
+        return cls(engine, cut, total_minor, real, credited, changes, withdrawn)
 
     # -- the lines --------------------------------------------------------------
 
@@ -167,6 +185,12 @@ class Books:
         async for scope in self.funding_steps(self.cut.window.until):
             for facts, sum_minor in await self.engine.read(partial(_sum_funding, scope)):
                 found.add(self.classify_funding(facts), sum_minor)
+        for is_cash, sum_minor in await self.engine.read(
+            lambda it: it.store.books.sum_paid_by_hand(self.payout_scope)
+        ):
+            found.add(rules.PAID_IN_CASH if is_cash else rules.PAID_BY_HAND, sum_minor)
+        losses = await self.engine.read(lambda state: state.store.books.list_payout_losses(self.payout_scope))
+        found.add(rules.PAYOUT_LOSS, sum(loss_minor for _, loss_minor in losses))
         for user, amount_minor in initial_minor.items():
             found.add(self.classify_unrecorded(user), amount_minor)
         found.add(rules.BANK_TOTAL, self.total_minor)
@@ -188,6 +212,12 @@ class Books:
         """Return the line of an initial balance that has no decision."""
         is_cashier = {name: is_cashier for _, name, is_cashier in self.cashier_changes}.get(user)
         return self.classify_funding(FundingFacts.OF_CASHIER if is_cashier else FundingFacts.EARLIER)
+
+    @property
+    def payout_scope(self) -> PayoutScope:
+        """What decides how much is owed for each payout."""
+        cut = self.cut
+        return PayoutScope(cut.bank, cut.last_booking_date, cut.window.until, cut.window.closed_at_us or 2**62)
 
     # -- entries ----------------------------------------------------------------
 
@@ -230,7 +260,7 @@ class Books:
             while until > after:
                 first = await self.engine.read(partial(find_step, after, until))
                 credited = [sequence for sequence in self.credited.values() if first < sequence <= until]
-                yield FundingScope(self.cut.bank, first, until, start_us, cashiers, credited)
+                yield FundingScope(self.cut.bank, first, until, start_us, cashiers, credited, self.withdrawn)
                 until = first
 
     def _cashier_periods(self) -> Iterator[tuple[int, frozenset[str]]]:
@@ -296,6 +326,24 @@ class Books:
             else:
                 merchants.stalls_minor[user.name] = balance_minor
         return merchants
+
+
+async def _read_unrecorded_withdrawals(engine: PaymentEngine, cut: Cut) -> dict[int, Payout]:
+    async def read(run_id: str, after: str, state: ReadState) -> str:
+        page = await state.store.tables.payouts.of_run(run_id, after, _STEP_PAYOUTS)
+        series = {it: Series(str(UUID(bytes=first_payment_id(it.id)))) for it in page if not it.withdrawal_id}
+        await load_series(state.store, series.values())
+        for payout, attempts in series.items():
+            if (outcome := attempts.outcome()) and outcome.is_committed and outcome.sequence <= cut.window.until:
+                found[outcome.sequence] = replace(payout, withdrawn_at_us=outcome.decided_at_us)
+        return page[-1].id if page else ""
+
+    found = dict[int, Payout]()
+    for run in await engine.read(lambda state: state.store.tables.payouts.unsealed_runs()):
+        after = await engine.read(partial(read, run.id, "")) if run.started_at_us and run.bank == cut.bank else ""
+        while after:
+            after = await engine.read(partial(read, run.id, after))
+    return found
 
 
 async def _sum_funding(scope: FundingScope, state: ReadState) -> list[tuple[FundingFacts, int]]:

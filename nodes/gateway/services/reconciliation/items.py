@@ -2,6 +2,7 @@
 
 A line's items come from up to three sources, each newest first: the entries, the deposits and withdrawals, and a
 short list of everything else. A page merges them by date, and its `Cursor` says how far it has read each source.
+The line of the payouts lists what remains of each payout, and not the transactions and entries that cancel out.
 The gateway keeps nothing between two pages.
 """
 
@@ -19,6 +20,7 @@ from interbank.v1 import reconciliation_pb2 as pb
 from nodes.core.closed_loop import reconciliation as rules
 from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition
 from nodes.core.closed_loop.batches import account_of
+from nodes.core.closed_loop.payouts import Payout, end_to_end_id
 from nodes.core.closed_loop.reconciliation import EntryFacts, FundingFacts, Line, Signs
 from nodes.core.models import Decision
 from nodes.gateway.batch import ReadState
@@ -91,10 +93,12 @@ async def _list_members(
 async def _merge_sources(
     books: Books, line: Line, initial_minor: Mapping[str, int], cursor: Cursor
 ) -> tuple[list[pb.ReconciliationItem], Cursor | None]:
-    others = sorted(await _list_others(books, line, initial_minor), key=lambda item: item.date, reverse=True)
+    is_netted = line is Line.PAYOUTS
+    others = await (_list_payouts(books) if is_netted else _list_others(books, line, initial_minor))
+    others.sort(key=lambda item: item.date, reverse=True)
     sources = (
-        await _list_entries(books, line, cursor.entries_before),
-        await _list_funding(books, line, cursor.funding_until),
+        [] if is_netted else await _list_entries(books, line, cursor.entries_before),
+        [] if is_netted else await _list_funding(books, line, cursor.funding_until),
         [_Found(item, {"others": count}) for count, item in enumerate(others, 1) if count > cursor.others],
     )
     page = list(islice(merge(*sources, key=lambda found: found.item.date, reverse=True), PAGE_ITEMS))
@@ -138,6 +142,7 @@ async def _list_entries(books: Books, line: Line, before: Position) -> list[_Fou
 
 def _describe_entry(transfer: BankTransfer, sign: int, deposit: Decision | None) -> pb.ReconciliationItem:
     kinds = (
+        (transfer.payout_state, pb.RECONCILIATION_ITEM_KIND_PAYOUT_ENTRY),
         (not transfer.is_credit and transfer.is_reversal, pb.RECONCILIATION_ITEM_KIND_RECALL),
         (not transfer.is_credit, pb.RECONCILIATION_ITEM_KIND_DEBIT),
         (deposit, pb.RECONCILIATION_ITEM_KIND_CREDIT),
@@ -214,11 +219,66 @@ def _describe_funding(books: Books, facts: FundingFacts, sign: int, decision: De
     )
 
 
+# -- payouts --------------------------------------------------------------------
+
+
+async def _list_payouts(books: Books) -> list[pb.ReconciliationItem]:
+    """Return one item for each withdrawal whose money is owed. A payout and its replacement share one."""
+
+    async def read(after: str, state: ReadState) -> str:
+        found, last = await state.store.books.list_payout_debts(books.payout_scope, after)
+        debts.extend(debt for debt in found if debt[0].id not in unrecorded)
+        return last
+
+    debts = [(payout, payout.amount_minor) for payout in books.withdrawn.values()]
+    unrecorded, items = {payout.id for payout, _ in debts}, dict[str, pb.ReconciliationItem]()
+    after = await books.engine.read(partial(read, ""))
+    while after:
+        after = await books.engine.read(partial(read, after))
+    for payout, debt_minor in debts:
+        kind, at_us = pb.RECONCILIATION_ITEM_KIND_OPEN_PAYOUT, payout.withdrawn_at_us or payout.created_at_us
+        if "" < payout.returned_date <= books.cut.last_booking_date:
+            kind = pb.RECONCILIATION_ITEM_KIND_RETURNED_PAYOUT
+        item = items.setdefault(payout.withdrawal_id or payout.id, _describe_payout(books, kind, payout, at_us))
+        item.amount_minor += debt_minor
+    for item in items.values():
+        if item.amount_minor < 0:
+            item.kind = pb.RECONCILIATION_ITEM_KIND_PAYOUT_IN_WALLET
+    return [item for item in items.values() if item.amount_minor]
+
+
+async def _list_payout_differences(books: Books, line: Line) -> list[pb.ReconciliationItem]:
+    """Return what payouts add to another line than their own."""
+    items, scope = [], books.payout_scope
+    if line in rules.PAYOUT_LOSS:
+        losses = await books.engine.read(lambda state: state.store.books.list_payout_losses(scope))
+        for transfer, loss_minor in losses:
+            items.append(
+                _describe_entry(replace(transfer, amount_minor=loss_minor), rules.PAYOUT_LOSS[line], None)
+            )
+    if line in rules.PAID_BY_HAND or line in rules.PAID_IN_CASH:
+        for payout in await books.engine.read(lambda state: state.store.books.list_paid_by_hand(scope)):
+            if sign := (rules.PAID_IN_CASH if payout.is_cash else rules.PAID_BY_HAND).get(line):
+                item = _describe_payout(
+                    books, pb.RECONCILIATION_ITEM_KIND_PAID_BY_HAND, payout, payout.resolved_at_us
+                )
+                item.amount_minor, item.actor = sign * payout.amount_minor, payout.resolved_by
+                items.append(item)
+    return items
+
+
+def _describe_payout(
+    books: Books, kind: "pb.ReconciliationItemKind.ValueType", payout: Payout, at_us: int
+) -> pb.ReconciliationItem:
+    day = local_day(at_us, books.cut.time_zone).isoformat()
+    return pb.ReconciliationItem(kind=kind, date=day, account=payout.account, note=end_to_end_id(payout.id))
+
+
 # -- everything else ------------------------------------------------------------
 
 
 async def _list_others(books: Books, line: Line, initial_minor: Mapping[str, int]) -> list[pb.ReconciliationItem]:
-    items = []
+    items = await _list_payout_differences(books, line)
     for signs, item in _describe_figures(books, initial_minor):
         # A correction of zero has still let a refused statement in.
         if line in signs and (item.amount_minor or line is Line.CORRECTIONS):

@@ -1,4 +1,4 @@
-"""Warns of a shortfall, and of a week without a statement, at each bank that has an IBAN.
+"""Warns of payouts that need attention and, at a bank with an IBAN, of a shortfall or an overdue statement.
 
 Only a deposit, a withdrawal, an import or a payment between banks changes a surplus. The monitor checks soon after
 any of the first three, and otherwise rarely. After each check, it rests for many times the check's duration.
@@ -14,7 +14,9 @@ from datetime import date
 from functools import partial
 
 from nodes.common.clock import clock
-from nodes.core.closed_loop.reconciliation import Sections, is_statement_overdue
+from nodes.core.closed_loop.bank_transfers import PAYOUT_FAULTS
+from nodes.core.closed_loop.payouts import UNSETTLED, PayoutState
+from nodes.core.closed_loop.reconciliation import PAYOUT_OPEN_US_MAX, Sections, is_statement_overdue
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.live import LiveRegistry
@@ -63,17 +65,22 @@ class BooksMonitor:
         banks = [
             (bank.name, bank.iban, coordinator.totals.paid_in.get(bank.name), coordinator.connected.get(bank.name))
             for bank in self._registry.banks.values()
-            if bank.iban
         ]
         return self._changes, clock.is_trusted and local_day(clock.now_us(), coordinator.time_zone), *banks
 
     async def check(self) -> bool:
-        """Check every bank that has an IBAN. Return False if a check has failed, and is worth repeating."""
-        banks, is_complete = [bank.name for bank in self._registry.banks.values() if bank.iban], True
-        self._texts = {(bank, code): text for (bank, code), text in self._texts.items() if bank in banks}
-        for bank in banks:
+        """Check every bank. Return False if a check has failed, and is worth repeating."""
+        ibans, is_complete = {bank.name: bank.iban for bank in self._registry.banks.values()}, True
+        self._texts = {(bank, code): text for (bank, code), text in self._texts.items() if bank in ibans}
+        for bank, iban in ibans.items():
             try:
-                await self._check_bank(bank)
+                await self._engine.read(partial(self._check_payouts, bank))
+                if iban:
+                    await self._check_bank(bank)
+                else:
+                    self._texts[bank, WarningCode.SHORTFALL] = self._texts[
+                        bank, WarningCode.BANK_STATEMENT_OVERDUE
+                    ] = ""
             except FailedPrecondition:  # The bank keeps its own ledger.
                 self._texts[bank, WarningCode.SHORTFALL] = ""
             except RpcError:
@@ -81,6 +88,29 @@ class BooksMonitor:
             except Exception as error:  # It would end the term, and so stop the payments.
                 self._log.warning("reconciliation_failed", bank=bank, error=repr(error))
         return is_complete
+
+    async def _check_payouts(self, bank: str, state: ReadState) -> None:
+        def note(code: WarningCode, applies: bool, text: str) -> None:
+            self._texts[bank, code] = text if applies else ""
+
+        tables = state.store.tables
+        since_us = {waiting: await tables.payouts.waiting_since(bank, waiting) for waiting in UNSETTLED}
+        if clock.is_trusted:
+            times_us = [run.started_at_us for run in await tables.payouts.unsealed_runs() if run.bank == bank]
+            waits_us = filter(None, [*times_us, since_us[PayoutState.OWED], since_us[PayoutState.OPEN]])
+            is_overdue = any(clock.now_us() - at_us >= PAYOUT_OPEN_US_MAX for at_us in waits_us)
+            text = f"a payout of {bank} has not been sent for a week: look for it under Payouts in the console"
+            note(WarningCode.PAYOUT_OVERDUE, is_overdue, text)
+        is_unresolved = (since_us[PayoutState.RETURNED], since_us[PayoutState.IN_DOUBT]) != (None, None)
+        text = f"a payout of {bank} has come back, or is in doubt: resolve it under Payouts in the console"
+        note(WarningCode.PAYOUT_UNRESOLVED, is_unresolved, text)
+        problems = await tables.bank_transfers.read_payout_problems(bank)
+        text = f"a statement of {bank} contradicts a payout: check the entry under Top-ups in the console"
+        note(
+            WarningCode.PAYOUT_MISMATCH,
+            any(it.is_open and it.payout_state in PAYOUT_FAULTS for it in problems),
+            text,
+        )
 
     async def _check_bank(self, bank: str) -> None:
         cut = await self._engine.query(partial(find_cut, bank, 0))

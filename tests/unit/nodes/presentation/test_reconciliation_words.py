@@ -24,7 +24,7 @@ def shown(report):
 
 
 def test_every_line_and_every_kind_of_item_has_a_label():
-    assert [*map(line_code, LINES)] == pb.ReconciliationLine.values()[1:]
+    assert sorted(map(line_code, LINES)) == pb.ReconciliationLine.values()[1:]
     for section, codes in (("owed", OWED), ("held", HELD)):
         assert [line_code(name) for name, line in LINES.items() if line.section == section] == [*codes]
     kinds = pb.ReconciliationItemKind.values()[1:]

@@ -69,3 +69,12 @@ CREATE INDEX payout_unerased ON payout (id) WHERE NOT is_erased;
 -- The planner's statistics would keep samples of personal data after its erasure.
 ALTER TABLE payout_destination ALTER COLUMN iban SET STATISTICS 0, ALTER COLUMN holder SET STATISTICS 0;
 ALTER TABLE payout ALTER COLUMN iban SET STATISTICS 0, ALTER COLUMN holder SET STATISTICS 0;
+-- See nodes/core/closed_loop/payout_entries.py and nodes/storage/books.py.
+ALTER TABLE bank_transfer ADD COLUMN payout_reference text NOT NULL DEFAULT '';
+ALTER TABLE bank_transfer ADD COLUMN payout_state bigint NOT NULL DEFAULT 0;
+ALTER TABLE bank_transfer ADD COLUMN has_counterparty_iban boolean NOT NULL DEFAULT false;
+-- The entries of payouts other than their ordinary debits (14).
+CREATE INDEX bank_transfer_of_payout ON bank_transfer (bank) WHERE payout_state > 14;
+CREATE INDEX payout_by_debit ON payout (sent_entry_id);
+CREATE INDEX payout_by_return ON payout (return_entry_id);
+CREATE INDEX payout_by_resolution ON payout (resolution, resolved_sequence);

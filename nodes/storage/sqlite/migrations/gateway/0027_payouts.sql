@@ -66,3 +66,12 @@ CREATE INDEX payout_by_user ON payout ("user", created_at_us);
 CREATE INDEX payout_by_state ON payout (indexed_state, id);
 CREATE INDEX payout_by_withdrawal ON payout (withdrawn_sequence);
 CREATE INDEX payout_unerased ON payout (id) WHERE NOT is_erased;
+-- See nodes/core/closed_loop/payout_entries.py and nodes/storage/books.py.
+ALTER TABLE bank_transfer ADD COLUMN payout_reference TEXT NOT NULL DEFAULT '';
+ALTER TABLE bank_transfer ADD COLUMN payout_state INTEGER NOT NULL DEFAULT 0;
+ALTER TABLE bank_transfer ADD COLUMN has_counterparty_iban INTEGER NOT NULL DEFAULT 0;
+-- The entries of payouts other than their ordinary debits (14).
+CREATE INDEX bank_transfer_of_payout ON bank_transfer (bank) WHERE payout_state > 14;
+CREATE INDEX payout_by_debit ON payout (sent_entry_id);
+CREATE INDEX payout_by_return ON payout (return_entry_id);
+CREATE INDEX payout_by_resolution ON payout (resolution, resolved_sequence);

@@ -9,26 +9,41 @@ from uuid import uuid4
 import pytest
 from msgspec.structs import replace
 
+from interbank.v1 import bank_statement_pb2 as statements
 from interbank.v1 import reconciliation_pb2 as pb
+from nodes.bank_statements.transfers import request_import
 from nodes.common.clock import Clock, clock
 from nodes.common.tasks import cancel_all
-from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition
+from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition, State
+from nodes.core.closed_loop.payouts import (
+    Payout,
+    PayoutResolution,
+    PayoutRun,
+    end_to_end_id,
+    first_payment_id,
+    new_payout_id,
+)
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.reconciliation import Line
 from nodes.core.models import BY_OPERATOR, THE_BANK, Consent, Kind, Transaction
 from nodes.core.users.registry import Bank
 from nodes.gateway.batch import close_window, store_window
+from nodes.gateway.services.bank_statements.payouts import match_recorded_entries
+from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.attempts import Series
+from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.reconciliation.monitor import BooksMonitor
 from nodes.gateway.services.reconciliation.service import ReconciliationService
+from nodes.rpc.context import set_caller
 from nodes.storage import database_at
 from nodes.storage.books import BooksReader
-from nodes.storage.gateway_changes import GatewayChanges
-from nodes.storage.gateway_tables import save_bank_transfers
+from nodes.storage.gateway_changes import GatewayChanges, RowChange
+from nodes.storage.gateway_tables import BANK_TRANSFER, REAL_ACCOUNT, save_bank_transfers, save_payouts
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
-from tests.support.gateway.bank_statements import IBAN
+from tests.support.gateway.bank_statements import IBAN, statement_of, transfer
 from tests.support.gateway.calling import refusal
+from tests.support.gateway.engine import OPERATOR
 from tests.support.gateway.funding import start_with_banks
 from tests.support.timing import until
 
@@ -485,3 +500,140 @@ async def test_a_week_without_a_statement_causes_a_warning_only_with_a_trusted_c
     assert [await warnings_on(10), await warnings_on(11), await warnings_on(10)] == [[], overdue, []]
     monkeypatch.setattr(Clock, "is_trusted", False)
     assert await warnings_on(11) == []
+
+
+# -- payouts --------------------------------------------------------------------
+
+
+class Payouts:
+    """A downloaded run that pays alice 100, 100 and 300, and the real account's statements."""
+
+    def __init__(self, office):
+        self.office, self.entries = office, []
+        self.ids = [new_payout_id(bytes([number]) * 12) for number in range(3)]
+        funder = Funder(office.engine, office.gateway.submitter, "INR")
+        self.service = BankStatementService(office.engine, office.gateway.audit, funder)
+
+    async def start(self, *, is_interrupted=False):
+        office, now_us = self.office, self.office.now_us()
+        run = PayoutRun("run", "HDFC", 0, "INR", now_us, "dave", 3, started_at_us=now_us, message_id="M" * 20)
+        for payout_id, amount_minor in zip(self.ids, (100, 100, 300), strict=True):
+            payout = Payout(payout_id, "run", "alice", "HDFC", amount_minor, now_us, OTHER_IBAN)
+            sequence = await office.submit(
+                "alice", THE_BANK, amount_minor, Kind.WITHDRAWAL, payment_id=first_payment_id(payout_id)
+            )
+            withdrawn = replace(payout, withdrawal_id=payout_id, withdrawn_sequence=sequence)
+            await office.commit(save_payouts([payout if is_interrupted else withdrawn]))
+        sealed = replace(run, sealed_at_us=now_us, downloads=f"{now_us} dave\n")
+        await office.commit(save_payouts(runs=[run if is_interrupted else sealed]))
+
+    def entry(self, amount_minor, number=None, **fields):
+        fields |= {"booking_date": day(self.office.today), "is_credit": amount_minor > 0}
+        fields["end_to_end_id"] = "" if number is None else end_to_end_id(self.ids[number])
+        return transfer(amount_minor=abs(amount_minor), **fields)
+
+    async def upload(self, *entries):
+        """Import the whole account, with the newest entry first. Return the states of the new entries."""
+        self.entries += entries
+        set_caller(OPERATOR)
+        statement = statements.BankStatement(
+            **statement_of(*self.entries[::-1], opening_minor=2000, opening_date=day(-1))
+        )
+        preview = await self.service.PreviewStatement(
+            statements.PreviewStatementRequest(statement=statement), None
+        )
+        assert entries or preview.has_news == (not await self.recorded())
+        request = request_import(statement, preview.transfers)
+        request.actor = "dave"
+        found = (await self.service.ImportStatement(request, None)).transfers
+        return [State(it.state).name for it in found[: len(entries)]][::-1]
+
+    async def recorded(self):
+        return await self.office.engine.read(lambda state: state.store.tables.bank_transfers.read_rows(0, 100))
+
+    async def unmatched(self):
+        return (
+            await self.service.ListUnmatchedTransfers(statements.ListUnmatchedTransfersRequest(), None)
+        ).transfers
+
+    async def load(self):
+        return await self.office.engine.read(lambda state: state.store.tables.payouts.of_run("run"))
+
+    async def resolve(self, number, resolution, **fields):
+        payout = replace((await self.load())[number], resolution=resolution, resolved_at_us=self.office.now_us())
+        if resolution is PayoutResolution.PUT_BACK:
+            fields["resolved_sequence"] = await self.office.deposit("alice", payout.amount_minor)
+        await self.office.commit(save_payouts([replace(payout, **fields)]))
+        await match_recorded_entries(self.office.engine)
+
+
+@ON_BOTH_DATABASES
+async def test_a_payout_is_owed_until_it_is_sent_and_again_when_it_comes_back(office):
+    await (payouts := Payouts(office)).start()
+    assert await payouts.upload(payouts.entry(-100, 1)) == ["PAYOUT_SENT"]
+    first = {"MEMBERS": 1500, "PAYOUTS": 400, "REAL_ACCOUNT": 1900}
+    assert await office.lines() == first
+    await office.close()
+
+    office.today = 1
+    new = payouts.entry(-100, 0), payouts.entry(-300, 2), payouts.entry(293, 2, is_return=True)
+    assert await payouts.upload(*new) == ["PAYOUT_SENT", "PAYOUT_SENT", "PAYOUT_RETURNED"]
+    assert await office.lines() == {"MEMBERS": 1500, "PAYOUTS": 300, "REAL_ACCOUNT": 1793, "OTHER_DEBITS": -7}
+    assert "payout_unresolved HDFC" in await office.warnings()
+    assert not any(it.text or it.counterparty for it in await payouts.recorded())
+    [returned] = await payouts.unmatched()
+    assert returned.entry.account == "alice@HDFC"
+    request = statements.ResolveTransferRequest(id=returned.id, account="alice@HDFC", reason="why", actor="dave")
+    await refusal(payouts.service.ResolveTransfer(request, None))
+
+    await payouts.resolve(2, PayoutResolution.PUT_BACK)
+    assert await office.lines() == {"MEMBERS": 1800, "REAL_ACCOUNT": 1793, "OTHER_DEBITS": -7}
+    assert (await office.lines(1), await payouts.unmatched()) == (first, [])
+    assert await office.warnings() == ["shortfall HDFC"]
+
+
+@pytest.mark.parametrize("keeps_marks", [False, True])
+async def test_an_upload_after_a_recovery_gives_the_same_marks(office, keeps_marks):
+    await (payouts := Payouts(office)).start()
+    unmarked = await payouts.load()
+    await payouts.upload(payouts.entry(-100, 0), payouts.entry(-100, 1), payouts.entry(100, 1))
+    before = await payouts.load(), await payouts.recorded(), await office.lines()
+    await payouts.upload()
+    await office.commit(
+        GatewayChanges(rows=[RowChange(it, is_cleared=True) for it in (BANK_TRANSFER, REAL_ACCOUNT)])
+    )
+    if not keeps_marks:
+        await office.commit(save_payouts(unmarked))
+    assert (await office.lines())["PAYOUTS"] == 500
+    await payouts.upload()
+    assert (await payouts.load(), await payouts.recorded(), await office.lines()) == before
+
+
+@ON_BOTH_DATABASES
+@pytest.mark.parametrize(
+    ("is_cash", "line", "minor"), [(False, "OTHER_WITHDRAWALS", 100), (True, "CASH_IN_OFFICE", -100)]
+)
+async def test_the_rest_of_a_file_is_sent_once_its_rejected_payout_is_paid_by_hand(office, is_cash, line, minor):
+    await (payouts := Payouts(office)).start()
+    assert await payouts.upload(payouts.entry(-400, file_ids="M" * 20)) == ["PAYOUT_MISMATCH"]
+    assert "payout_mismatch HDFC" in await office.warnings()
+    await payouts.resolve(0, PayoutResolution.PAID_BY_HAND, is_cash=is_cash)
+    assert await office.lines() == {"MEMBERS": 1500, "REAL_ACCOUNT": 1600, line: minor}
+    assert await office.warnings() == []
+
+
+async def test_a_payout_that_is_diverted_or_paid_twice_is_a_shortfall(office):
+    await (payouts := Payouts(office)).start()
+    await payouts.resolve(0, PayoutResolution.PUT_BACK)
+    new = payouts.entry(-500), payouts.entry(-300, 2, counterparty_iban="NL91ABNA0417164300")
+    assert [await payouts.upload(entry) for entry in new] == [["PAYOUT_PAID_TWICE"], ["PAYOUT_DIVERTED"]]
+    assert await office.lines() == {"MEMBERS": 1600, "REAL_ACCOUNT": 1200, "OTHER_DEBITS": -400}
+    assert await office.warnings() == ["payout_mismatch HDFC", "shortfall HDFC"]
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+async def test_a_payout_is_owed_even_in_an_interrupted_run_and_overdue_after_a_week(office, is_interrupted):
+    await Payouts(office).start(is_interrupted=is_interrupted)
+    assert (await office.lines())["PAYOUTS"] == 500
+    for office.today in 6, 7:
+        assert ("payout_overdue HDFC" in await office.warnings()) == (office.today == 7)

@@ -1,0 +1,236 @@
+"""Matches the entries of a real account with the payouts that they send or return.
+
+An entry names a payout by its end-to-end ID, or a run by its message ID. A debit that names nothing belongs to a
+run if it equals what that run, and no other, has yet to pay. A return that names nothing belongs to the only
+recent payout with its IBAN or, if it has none, with its amount. Each entry gets the first state that applies:
+
+    If the entry                                                      then it is
+    is a debit to another IBAN than that of its payout                PAYOUT_DIVERTED, for good
+    is a debit of exactly the payouts that are waiting for one        PAYOUT_SENT, and marks them
+    is a debit of the whole file, or of payouts that are not waiting  PAYOUT_PAID_TWICE, and marks any that are
+    is the first credit for a payout, less at most the bank's fee     PAYOUT_RETURNED, and marks it
+    is anything else that names a payout or a run                     PAYOUT_MISMATCH
+
+Anybody can quote an end-to-end ID, and a returned payout is put back in full. A smaller credit therefore counts
+only if the bank itself has marked it as a return.
+
+Matching an entry again changes nothing unless its payouts have changed. A recovery may keep a mark and lose its
+entry, so a mark stands in the way of another entry only while its own entry is recorded.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from datetime import datetime, tzinfo
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from nodes.core.closed_loop.bank_transfers import BankTransfer, State, StatementEntry
+from nodes.core.closed_loop.payouts import Payout, PayoutRun, PayoutState, downloads_of, state_of
+from nodes.core.closed_loop.real_account import add_days
+
+_DAYS_MAX = 60
+"""The most days between a run's last download and an entry that belongs to the run without naming it."""
+_AT_THE_BANK = PayoutState.OPEN, PayoutState.SENT, PayoutState.RETURNED, PayoutState.IN_DOUBT
+_UNRESOLVED = PayoutState.RETURNED, PayoutState.IN_DOUBT
+
+
+class Run(NamedTuple):
+    """A sealed run. An entry that does not name it must be booked between the two dates, inclusive."""
+
+    id: str
+    message_id: str
+    first_date: str
+    last_date: str
+
+    @classmethod
+    def of(cls, run: PayoutRun, zone: tzinfo) -> "Run":
+        """Return what matching needs of a run. No date lies between those of a run that was never downloaded."""
+
+        def day(at_us: int) -> str:
+            return datetime.fromtimestamp(at_us // 1_000_000, zone).date().isoformat()
+
+        last_date = add_days(day(downloads_of(run)[-1].at_us), _DAYS_MAX) if run.downloads else ""
+        return cls(run.id, run.message_id, day(run.sealed_at_us), last_date)
+
+    def covers(self, transfer: BankTransfer) -> bool:
+        """Return whether an entry may belong to the run without naming it."""
+        return self.first_date <= transfer.booking_date <= self.last_date
+
+
+def may_concern_payouts(transfer: BankTransfer, entry: StatementEntry | None) -> bool:
+    """Return whether an entry is worth matching. Pass no credit that has been deposited."""
+    if transfer.is_credit and transfer.is_dismissed:
+        return False
+    is_named = bool(transfer.payout_reference or (entry and entry.payout_reference))
+    return is_named or (not transfer.is_foreign and transfer.is_credit == transfer.is_reversal)
+
+
+def name_entry(transfer: BankTransfer, entry: StatementEntry | None, runs: Iterable[Run]) -> str:
+    """Return the ID of the payout or of the run that an entry names, or an empty string."""
+    if transfer.payout_reference or not entry:
+        return transfer.payout_reference
+    if entry.payout_reference:
+        return entry.payout_reference
+    text = "".join(f"{entry.file_ids}/{entry.end_to_end_id}/{entry.text}".split()).upper()
+    return next((run.id for run in runs if run.message_id and run.message_id.upper() in text), "")
+
+
+def match_payouts(
+    transfers: Sequence[BankTransfer],
+    entries: Mapping[str, StatementEntry],
+    runs: Collection[Run],
+    payouts: Mapping[str, Payout],
+    references: Mapping[str, str],
+) -> tuple[list[BankTransfer], list[Payout]]:
+    """Apply the module's table to one bank's ``transfers``, and return the records that change.
+
+    ``entries`` has the statement's entry of each transfer that is being uploaded. ``payouts`` must include those
+    that the transfers name, and all payouts of the ``runs`` that they name or that cover them. ``references``
+    has the ``payout_reference`` of each recorded entry that has marked one of them. All three are keyed by ID.
+    """
+    named = {it.id: name_entry(it, entries.get(it.id), runs) for it in transfers}
+    matcher, changed = _Matcher(runs, payouts, {**references, **named}), []
+
+    def order(it: BankTransfer) -> tuple[object, ...]:
+        # A return shows that a debit was real, even if staff have put its payout back before they saw either.
+        return not it.is_credit, named[it.id] not in payouts, not named[it.id], it.booking_date, it.id
+
+    for transfer in sorted(transfers, key=order):
+        entry = entries.get(transfer.id)
+        iban = entry.counterparty_iban if entry and entry.payout_reference in ("", named[transfer.id]) else ""
+        match = matcher.match_credit if transfer.is_credit else matcher.match_debit
+        if (matched := match(transfer, named[transfer.id], iban)) != transfer:
+            changed.append(matched)
+    return changed, [payout for payout in matcher.payouts.values() if payout != payouts[payout.id]]
+
+
+class _Matcher:
+    """The payouts, which change as the entries are matched."""
+
+    def __init__(self, runs: Collection[Run], payouts: Mapping[str, Payout], references: dict[str, str]) -> None:
+        self.runs, self.references = {run.id: run for run in runs}, references
+        self.payouts = {key: payout for key, payout in payouts.items() if not payout.left_out}
+        self.ids_by_run = defaultdict[str, list[str]](list)
+        for payout in self.payouts.values():
+            self.ids_by_run[payout.run_id].append(payout.id)
+
+    def match_debit(self, debit: BankTransfer, reference: str, iban: str) -> BankTransfer:
+        if (
+            not (reference := reference or self._guess_run(debit, iban))
+            or debit.payout_state == State.PAYOUT_DIVERTED
+        ):
+            return debit
+        group = self._group(reference)
+        if iban and group and all(payout.iban not in ("", iban) for payout in group):
+            marked = (payout for payout in group if payout.sent_entry_id == debit.id)
+            self._update(marked, sent_date="", sent_entry_id="")
+            return self._record(debit, reference, State.PAYOUT_DIVERTED)
+        due = [payout for payout in group if self._awaits(payout, debit)]
+        if debit.is_foreign or not group:
+            state, due = State.PAYOUT_MISMATCH, []
+        elif due and debit.amount_minor == _total(due):
+            state = State.PAYOUT_SENT
+        elif self._pays_file(debit, group):
+            state = State.PAYOUT_PAID_TWICE
+        else:
+            state, due = State.PAYOUT_MISMATCH, []
+        self._update(due, sent_date=debit.booking_date, sent_entry_id=debit.id)
+        return self._record(debit, reference, state)
+
+    def match_credit(self, credit: BankTransfer, reference: str, iban: str) -> BankTransfer:
+        group = self._group(reference)
+        if reference in self.runs:
+            group = self._sent(group) or group
+        if not reference or (reference in self.runs and credit.amount_minor != _total(group)):
+            if len(group := self._guess_returned(credit, reference, iban)) != 1:
+                return self._record(credit, reference, State.PAYOUT_MISMATCH) if reference else credit
+            reference = group[0].id
+        fee_minor = _total(group) - credit.amount_minor
+        is_whole = not fee_minor or (fee_minor > 0 and credit.is_reversal)
+        is_first = all(self._may_return(payout, credit) for payout in group)
+        is_marked = all(payout.return_entry_id == credit.id for payout in group)
+        if not (group and is_whole and (is_first or is_marked)) or credit.is_foreign:
+            return self._record(credit, reference, State.PAYOUT_MISMATCH)
+        self._update(group, returned_date=credit.booking_date, return_entry_id=credit.id)
+        return self._record(credit, reference, State.PAYOUT_RETURNED)
+
+    def _group(self, reference: str) -> list[Payout]:
+        """Return the payouts that a reference names, if they are in a file."""
+        ids = [reference] if reference in self.payouts else self.ids_by_run[reference] if reference else []
+        found = (self.payouts[key] for key in ids)
+        return [payout for payout in found if payout.run_id in self.runs or payout.is_in_doubt]
+
+    def _stands(self, entry_id: str, payout: Payout) -> bool:
+        return self.references.get(entry_id) in (payout.id, payout.run_id or payout.id)
+
+    def _sent(self, group: Iterable[Payout]) -> list[Payout]:
+        return [payout for payout in group if self._stands(payout.sent_entry_id, payout)]
+
+    def _awaits(self, payout: Payout, debit: BankTransfer) -> bool:
+        if payout.sent_entry_id == debit.id:
+            return True
+        is_expected = bool(payout.returned_date) or state_of(payout) in _AT_THE_BANK
+        return is_expected and not self._stands(payout.sent_entry_id, payout)
+
+    def _may_return(self, payout: Payout, credit: BankTransfer) -> bool:
+        # What comes back after a payment by hand may be that payment, which leaves its owner unpaid.
+        is_other = payout.return_entry_id != credit.id and self._stands(payout.return_entry_id, payout)
+        return not is_other and state_of(payout) is not PayoutState.PAID_BY_HAND
+
+    def _pays_file(self, debit: BankTransfer, group: Sequence[Payout]) -> bool:
+        return bool(group) and debit.amount_minor in (_total(group), _total(self._sent(group)) or None)
+
+    def _guess_run(self, debit: BankTransfer, iban: str) -> str:
+        """Return the only run that a debit without a name pays or, failing that, pays again."""
+        exact, repeated = [], []
+        for run in (run for run in self.runs.values() if run.covers(debit)):
+            if debit.has_counterparty_iban and not (iban and len(self.ids_by_run[run.id]) == 1):
+                continue
+            group = self._group(run.id)
+            due = [payout for payout in group if self._awaits(payout, debit)]
+            # Once a debit has marked a run, a fee could be mistaken for the last payout that is open.
+            if due and debit.amount_minor == _total(due) and not self._sent(group):
+                exact.append(run.id)
+            elif self._pays_file(debit, group):
+                repeated.append(run.id)
+        return next(iter(exact or repeated), "") if len(exact or repeated) == 1 else ""
+
+    def _guess_returned(self, credit: BankTransfer, run_id: str, iban: str) -> list[Payout]:
+        """Return the payouts of which a return without an end-to-end ID may be one."""
+        run_ids = [run_id] if run_id else [run.id for run in self.runs.values() if run.covers(credit)]
+        found = [it for key in run_ids for it in self._group(key) if self._may_return(it, credit)]
+        found = [
+            payout for payout in found if state_of(payout) in _AT_THE_BANK or payout.return_entry_id == credit.id
+        ]
+        if iban:
+            found = [it for it in found if it.iban == iban and it.amount_minor >= credit.amount_minor]
+        elif credit.reference or credit.has_counterparty_iban:  # It may be a top-up that staff have sent back.
+            return []
+        return [payout for payout in found if payout.amount_minor == credit.amount_minor] or (
+            found if iban else []
+        )
+
+    def _update(self, payouts: Iterable[Payout], **fields: str) -> None:
+        self.payouts |= {payout.id: replace(payout, **fields) for payout in payouts}
+
+    def _record(self, transfer: BankTransfer, reference: str, state: State) -> BankTransfer:
+        self.references[transfer.id], group = reference, self._group(reference)
+        is_dismissed = transfer.is_dismissed and state == transfer.payout_state
+        is_open = state is not State.PAYOUT_SENT and not is_dismissed
+        if state is State.PAYOUT_RETURNED:
+            is_open = any(state_of(payout) in _UNRESOLVED for payout in group)
+        return replace(
+            transfer,
+            payout_reference=reference,
+            payout_state=int(state),
+            account=group[0].account if len(group) == 1 else "",
+            is_open=is_open,
+            is_dismissed=is_dismissed,
+            text="",
+            counterparty="",
+        )
+
+
+def _total(payouts: Iterable[Payout]) -> int:
+    return sum(payout.amount_minor for payout in payouts)

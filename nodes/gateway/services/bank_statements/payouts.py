@@ -1,0 +1,111 @@
+"""Loads what `nodes.core.closed_loop.payout_entries` needs, and stores the marks that it gives to payouts."""
+
+import asyncio
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import date
+from functools import partial
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from nodes.core.closed_loop.bank_transfers import BankTransfer, StatementEntry
+from nodes.core.closed_loop.payout_entries import Run, match_payouts, may_concern_payouts, name_entry
+from nodes.core.closed_loop.payouts import Payout, PayoutState
+from nodes.gateway.batch import GatewayState, ReadState
+from nodes.gateway.engine import PaymentEngine
+from nodes.rpc.errors import RETRY_AFTER_S, Unavailable
+from nodes.storage.copy import pages
+from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.gateway_tables import save_bank_transfers, save_payouts
+
+_PAGE = 500
+
+
+class Marks(NamedTuple):
+    """The records that a match changes. ``before`` has the same payouts as they were read, by ID."""
+
+    transfers: Sequence[BankTransfer] = ()
+    payouts: Sequence[Payout] = ()
+    before: Mapping[str, Payout] = {}
+
+    async def commit(self, changes: GatewayChanges, state: GatewayState) -> None:
+        """Store the payouts with ``changes``. Raises `Unavailable` if one has changed since it was read."""
+        if await state.store.tables.payouts.load_many(self.before) != self.before:
+            raise _changed_meanwhile()
+        await state.store.commit(replace(changes, rows=[*changes.rows, *save_payouts(self.payouts).rows]))
+
+
+def _changed_meanwhile() -> Unavailable:
+    return Unavailable("a payout has changed meanwhile: repeat the request", retry_after_s=RETRY_AFTER_S)
+
+
+async def _read_runs(engine: PaymentEngine) -> dict[str, list[Run]]:
+    """Return the sealed runs of each bank."""
+
+    async def read(state: GatewayState) -> dict[str, list[Run]]:
+        runs = dict[str, list[Run]]()
+        for run in await state.store.tables.payouts.runs():
+            if run.sealed_at_us:
+                runs.setdefault(run.bank, []).append(Run.of(run, state.coordinator.time_zone))
+        return runs
+
+    return await engine.query(read)
+
+
+async def find_marks(
+    engine: PaymentEngine, bank: str, transfers: Iterable[BankTransfer], entries: Mapping[str, StatementEntry]
+) -> Marks:
+    """Match entries of ``bank`` that have not been deposited. ``entries`` are those of an upload, by ID."""
+
+    async def read_run(run_id: str, after: str, state: ReadState) -> list[Payout]:
+        return await state.store.tables.payouts.of_run(run_id, after, _PAGE)
+
+    async def read_payouts(ids: list[str], state: ReadState) -> dict[str, Payout]:
+        return await state.store.tables.payouts.load_many(ids)
+
+    async def read_references(ids: list[str], state: ReadState) -> dict[str, str]:
+        return {it.id: it.payout_reference for it in await state.store.tables.bank_transfers.load_many(ids)}
+
+    if not (wanted := [it for it in transfers if may_concern_payouts(it, entries.get(it.id))]):
+        return Marks()
+    runs, payouts, references = (await _read_runs(engine)).get(bank, []), dict[str, Payout](), dict[str, str]()
+    names = await asyncio.to_thread(lambda: [name_entry(it, entries.get(it.id), runs) for it in wanted])
+    unnamed = {it.booking_date: it for it, name in zip(wanted, names, strict=True) if not name}.values()
+    for run in (run for run in runs if run.id in names or any(map(run.covers, unnamed))):
+        after = ""
+        while found := await engine.read(partial(read_run, run.id, after)):
+            payouts |= {payout.id: payout for payout in found}
+            after = found[-1].id
+    for page in pages([*{*names} - payouts.keys() - {""}], _PAGE):
+        payouts |= await engine.read(partial(read_payouts, page))
+    payouts = {key: payout for key, payout in payouts.items() if payout.bank == bank}
+    entry_ids = {key for payout in payouts.values() for key in (payout.sent_entry_id, payout.return_entry_id)}
+    for page in pages([*entry_ids - {""}], _PAGE):
+        references |= await engine.read(partial(read_references, page))
+    changed, marked = await asyncio.to_thread(match_payouts, wanted, entries, runs, payouts, references)
+    return Marks(changed, marked, {payout.id: payouts[payout.id] for payout in marked})
+
+
+async def match_recorded_entries(engine: PaymentEngine) -> None:
+    """Match the recorded entries that are still waiting for their payouts. Call this after resolving payouts.
+
+    A debit may now equal the rest of its run, and a return leaves the unmatched list. Raises `Unavailable` if the
+    records change meanwhile, and a repeat is then safe.
+    """
+
+    async def read(bank: str, runs: list[Run], state: ReadState) -> list[BankTransfer]:
+        waiting = await state.store.tables.payouts.runs_with((PayoutState.OPEN, PayoutState.IN_DOUBT))
+        first_date = min((run.first_date for run in runs if run.id in waiting), default=date.max.isoformat())
+        reader = state.store.tables.bank_transfers
+        return await reader.read_payout_problems(bank) + await reader.read_other_debits(bank, first_date)
+
+    async def commit(marks: Marks, recorded: list[BankTransfer], state: GatewayState) -> None:
+        found = await state.store.tables.bank_transfers.load_many([it.id for it in marks.transfers])
+        if not {*found} <= {*recorded}:
+            raise _changed_meanwhile()
+        await marks.commit(save_bank_transfers(marks.transfers), state)
+
+    for bank, runs in (await _read_runs(engine)).items():
+        recorded = await engine.read(partial(read, bank, runs))
+        if (marks := await find_marks(engine, bank, recorded, {})).transfers or marks.payouts:
+            await engine.query(partial(commit, marks, recorded))
