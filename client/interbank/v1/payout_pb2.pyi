@@ -68,7 +68,7 @@ class _PayoutStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._En
     PAYOUT_STATE_REPLACED: _PayoutState.ValueType  # 9
     """A payout of a later run has taken it over."""
     PAYOUT_STATE_IN_DOUBT: _PayoutState.ValueType  # 10
-    """The cluster has gone back in time, and staff must say whether the bank has paid it."""
+    """A recovery has lost or discarded its records, and staff must say whether it was paid."""
 
 class PayoutState(_PayoutState, metaclass=_PayoutStateEnumTypeWrapper):
     """What has become of a payout."""
@@ -93,7 +93,7 @@ PAYOUT_STATE_PAID_BY_HAND: PayoutState.ValueType  # 8
 PAYOUT_STATE_REPLACED: PayoutState.ValueType  # 9
 """A payout of a later run has taken it over."""
 PAYOUT_STATE_IN_DOUBT: PayoutState.ValueType  # 10
-"""The cluster has gone back in time, and staff must say whether the bank has paid it."""
+"""A recovery has lost or discarded its records, and staff must say whether it was paid."""
 Global___PayoutState: typing_extensions.TypeAlias = PayoutState
 
 class _PayoutNote:
@@ -347,6 +347,7 @@ class Payout(google.protobuf.message.Message):
     REPLACES_FIELD_NUMBER: builtins.int
     REPLACED_BY_FIELD_NUMBER: builtins.int
     IS_ERASED_FIELD_NUMBER: builtins.int
+    SHORTFALL_MINOR_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The payout's ID."""
     run_id: builtins.str
@@ -385,6 +386,10 @@ class Payout(google.protobuf.message.Message):
     """The ID of the payout that has taken this one over."""
     is_erased: builtins.bool
     """True if the IBAN and the holder have been erased."""
+    shortfall_minor: builtins.int
+    """The part of the amount, in minor units, that the wallet lacked when the payout was withdrawn again after a
+    step back in time.
+    """
     @property
     def notes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___PayoutNote.ValueType]:
         """What is unusual about it."""
@@ -422,9 +427,10 @@ class Payout(google.protobuf.message.Message):
         replaces: builtins.str = ...,
         replaced_by: builtins.str = ...,
         is_erased: builtins.bool = ...,
+        shortfall_minor: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["resolved_at", b"resolved_at", "withdrawn_at", b"withdrawn_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "end_to_end_id", b"end_to_end_id", "holder", b"holder", "iban", b"iban", "id", b"id", "is_cash", b"is_cash", "is_erased", b"is_erased", "left_out", b"left_out", "name", b"name", "notes", b"notes", "replaced_by", b"replaced_by", "replaces", b"replaces", "resolution", b"resolution", "resolved_at", b"resolved_at", "resolved_by", b"resolved_by", "returned_date", b"returned_date", "run_id", b"run_id", "sent_date", b"sent_date", "state", b"state", "withdrawal_id", b"withdrawal_id", "withdrawn_at", b"withdrawn_at"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "end_to_end_id", b"end_to_end_id", "holder", b"holder", "iban", b"iban", "id", b"id", "is_cash", b"is_cash", "is_erased", b"is_erased", "left_out", b"left_out", "name", b"name", "notes", b"notes", "replaced_by", b"replaced_by", "replaces", b"replaces", "resolution", b"resolution", "resolved_at", b"resolved_at", "resolved_by", b"resolved_by", "returned_date", b"returned_date", "run_id", b"run_id", "sent_date", b"sent_date", "shortfall_minor", b"shortfall_minor", "state", b"state", "withdrawal_id", b"withdrawal_id", "withdrawn_at", b"withdrawn_at"]) -> None: ...
 
 Global___Payout: typing_extensions.TypeAlias = Payout
 
@@ -1180,8 +1186,9 @@ class ResolvePayoutsRequest(google.protobuf.message.Message):
     IS_CASH_FIELD_NUMBER: builtins.int
     ACTOR_FIELD_NUMBER: builtins.int
     REASON_FIELD_NUMBER: builtins.int
+    UNDOWNLOADED_RUN_IDS_FIELD_NUMBER: builtins.int
     run_id: builtins.str
-    """The run whose open payouts are all resolved."""
+    """The run whose open payouts are all resolved. `BANK_PAID` and `BANK_DID_NOT_PAY` apply to those in doubt."""
     resolution: Global___PayoutResolution.ValueType
     """What has become of them. Required."""
     is_cash: builtins.bool
@@ -1196,6 +1203,12 @@ class ResolvePayoutsRequest(google.protobuf.message.Message):
     def payout_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The payouts to resolve. Give either these or `run_id`."""
 
+    @property
+    def undownloaded_run_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The request is refused if the file of one of these runs has been downloaded. A proposal adds each run that its
+        approver is told has not been downloaded.
+        """
+
     def __init__(
         self,
         *,
@@ -1205,8 +1218,9 @@ class ResolvePayoutsRequest(google.protobuf.message.Message):
         is_cash: builtins.bool = ...,
         actor: builtins.str = ...,
         reason: builtins.str = ...,
+        undownloaded_run_ids: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "is_cash", b"is_cash", "payout_ids", b"payout_ids", "reason", b"reason", "resolution", b"resolution", "run_id", b"run_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "is_cash", b"is_cash", "payout_ids", b"payout_ids", "reason", b"reason", "resolution", b"resolution", "run_id", b"run_id", "undownloaded_run_ids", b"undownloaded_run_ids"]) -> None: ...
 
 Global___ResolvePayoutsRequest: typing_extensions.TypeAlias = ResolvePayoutsRequest
 

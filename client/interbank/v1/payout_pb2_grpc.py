@@ -253,6 +253,18 @@ class PayoutServiceServicer(object):
 
     def ResolvePayouts(self, request, context):
         """Records what has become of payouts that the bank has rejected or returned, or that are in doubt.
+
+        An open or returned payout can be put back or paid by hand, and an owed one can be paid by hand. If a payout
+        in doubt was paid, by the bank or by hand, a discarded withdrawal is made again, up to the account's balance.
+        Otherwise, its money stays in the wallet or returns to it.
+
+        Errors:
+
+        - `NOT_FOUND`: a payout or a run does not exist.
+        - `FAILED_PRECONDITION`: no payout was resolved, because of its state or because its bank has declined, or the
+        request is waiting for a second operator (see `ProposalService`).
+        - `ABORTED`: the same applies to some of the payouts, and the others are resolved.
+        - `UNAVAILABLE`: some payouts are left. Repeat the request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -466,7 +466,20 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
     """
 
     ResolvePayouts: _PayoutServiceResolvePayoutsType
-    """Records what has become of payouts that the bank has rejected or returned, or that are in doubt."""
+    """Records what has become of payouts that the bank has rejected or returned, or that are in doubt.
+
+    An open or returned payout can be put back or paid by hand, and an owed one can be paid by hand. If a payout
+    in doubt was paid, by the bank or by hand, a discarded withdrawal is made again, up to the account's balance.
+    Otherwise, its money stays in the wallet or returns to it.
+
+    Errors:
+
+    - `NOT_FOUND`: a payout or a run does not exist.
+    - `FAILED_PRECONDITION`: no payout was resolved, because of its state or because its bank has declined, or the
+      request is waiting for a second operator (see `ProposalService`).
+    - `ABORTED`: the same applies to some of the payouts, and the others are resolved.
+    - `UNAVAILABLE`: some payouts are left. Repeat the request.
+    """
 
 PayoutServiceAsyncStub: typing_extensions.TypeAlias = PayoutServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
@@ -694,6 +707,19 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.payout_pb2.ResolvePayoutsRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.payout_pb2.ResolvePayoutsResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.ResolvePayoutsResponse]]:
-        """Records what has become of payouts that the bank has rejected or returned, or that are in doubt."""
+        """Records what has become of payouts that the bank has rejected or returned, or that are in doubt.
+
+        An open or returned payout can be put back or paid by hand, and an owed one can be paid by hand. If a payout
+        in doubt was paid, by the bank or by hand, a discarded withdrawal is made again, up to the account's balance.
+        Otherwise, its money stays in the wallet or returns to it.
+
+        Errors:
+
+        - `NOT_FOUND`: a payout or a run does not exist.
+        - `FAILED_PRECONDITION`: no payout was resolved, because of its state or because its bank has declined, or the
+          request is waiting for a second operator (see `ProposalService`).
+        - `ABORTED`: the same applies to some of the payouts, and the others are resolved.
+        - `UNAVAILABLE`: some payouts are left. Repeat the request.
+        """
 
 def add_PayoutServiceServicer_to_server(servicer: PayoutServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

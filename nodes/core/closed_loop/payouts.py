@@ -17,8 +17,13 @@ from msgspec.structs import replace
 from nodes.core.models import Kind, Record
 
 PAYOUT_ID_BYTES = 12
-_MARKERS = {Kind.WITHDRAWAL: b"\x9a\x70", Kind.DEPOSIT: b"\x9a\x71"}
-"""The bytes after the payout's ID in the payment IDs of its withdrawal, and of the deposit that puts it back."""
+_MARKERS = {
+    Kind.WITHDRAWAL: b"\x9a\x70",
+    Kind.DEPOSIT: b"\x9a\x71",
+    Kind.FREEZE: b"\x9a\x72",
+    Kind.UNFREEZE: b"\x9a\x73",
+}
+"""The bytes after the payout's ID in a payment ID. A deposit puts it back, and a freeze marks a doubt."""
 _END_TO_END_PREFIX = "PAYOUT"
 _END_TO_END_ID = re.compile(rf"{_END_TO_END_PREFIX}([0-9A-F]{{{2 * PAYOUT_ID_BYTES}}})")
 
@@ -193,8 +198,12 @@ class Payout(Record, frozen=True):
     resolved_sequence: int = 0
     is_cash: bool = False
     """Whether it was paid by hand in cash."""
+    pending_resolution: PayoutResolution = PayoutResolution.NONE
+    """The resolution whose deposit or withdrawal may have been ordered, and which is not complete yet."""
     is_in_doubt: bool = False
-    """Whether a step back in time has left it unknown if the bank has paid."""
+    """Whether a recovery has left it unknown if it was paid. This stays true after its resolution."""
+    shortfall_minor: int = 0
+    """The part of the amount that its wallet lacked when it was withdrawn again after a step back in time."""
     is_erased: bool = False
     indexed_state: int = 0
     """The result of `state_of` when the payout was saved. It exists only for the database's indexes."""

@@ -68,6 +68,7 @@ def payout_to_proto(payout: Payout, name: str = "") -> pb.Payout:
         replaces=payout.replaces,
         replaced_by=payout.replaced_by,
         is_erased=payout.is_erased,
+        shortfall_minor=payout.shortfall_minor,
     )
 
 

@@ -82,7 +82,7 @@ class Downloads:
             )
         if not (payouts := [payout for payout in await tables.payouts.of_run(run.id) if not payout.left_out]):
             raise FailedPrecondition(f"the payout run {run.id} has no file, because every payout was left out")
-        if any(payout.resolution or payout.is_in_doubt or payout.is_erased for payout in payouts):
+        if any(it.resolution or it.pending_resolution or it.is_in_doubt or it.is_erased for it in payouts):
             raise FailedPrecondition(
                 "the file could now pay somebody twice, because a payout in it is resolved, in doubt or erased",
                 advice="resolve the payouts that the bank has not sent, and pay them in a new run",

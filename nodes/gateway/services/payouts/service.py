@@ -11,6 +11,8 @@ from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.payouts.destinations import SET_PAYOUT_DESTINATION, Destinations
 from nodes.gateway.services.payouts.downloads import Downloads
+from nodes.gateway.services.payouts.resolution_action import RESOLVE_PAYOUTS
+from nodes.gateway.services.payouts.resolutions import Resolver
 from nodes.gateway.services.proposals.action import runs
 from nodes.rpc.context import Context, peer_host
 
@@ -35,6 +37,7 @@ class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
         self._submitter = submitter
         self._funder = Funder(engine, submitter, access.currency)
         self._note_change = note_change
+        self._resolver = Resolver(engine, audit, submitter, access.currency)
         self._downloads = Downloads(engine, audit, needs_shipment=needs_shipment)
 
     async def GetPayoutStatus(
@@ -110,8 +113,12 @@ class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
         await self._downloads.record_shipment(request)
         return pb.RecordShipmentResponse()
 
+    @runs(RESOLVE_PAYOUTS)
     async def ResolvePayouts(
         self, request: pb.ResolvePayoutsRequest, context: Context
     ) -> pb.ResolvePayoutsResponse:
         """Record what has become of payouts that the bank has rejected or returned."""
-        raise NotImplementedError
+        try:
+            return await self._resolver.resolve(request)
+        finally:
+            self._note_change()

@@ -56,7 +56,9 @@ CREATE TABLE payout (
     resolved_by text NOT NULL,
     resolved_sequence bigint NOT NULL,
     is_cash boolean NOT NULL,
+    pending_resolution bigint NOT NULL,
     is_in_doubt boolean NOT NULL,
+    shortfall_minor bigint NOT NULL,
     is_erased boolean NOT NULL,
     indexed_state bigint NOT NULL
 );

@@ -56,7 +56,9 @@ CREATE TABLE payout (
     resolved_by TEXT NOT NULL,
     resolved_sequence INTEGER NOT NULL,
     is_cash INTEGER NOT NULL,
+    pending_resolution INTEGER NOT NULL,
     is_in_doubt INTEGER NOT NULL,
+    shortfall_minor INTEGER NOT NULL,
     is_erased INTEGER NOT NULL,
     indexed_state INTEGER NOT NULL
 ) STRICT;

@@ -1,6 +1,8 @@
 """See `tests.support.gateway.action_examples`."""
 
-from tests.support.gateway.action_examples import Example
+from nodes.core.closed_loop.payouts import Payout, PayoutRun
+from nodes.storage.gateway_tables import save_payouts
+from tests.support.gateway.action_examples import Example, Refused
 
 
 async def add_stalls(desk, _):
@@ -12,7 +14,26 @@ async def add_stalls(desk, _):
     return {}
 
 
+async def add_open_payouts(desk, _):
+    payouts = [Payout(key, "run", "bob", "HDFC", int(key), 1, withdrawal_id="some") for key in ("01", "02")]
+    changes = save_payouts(payouts, [PayoutRun("run", "HDFC", 0, "INR", 1, "eve", sealed_at_us=1)])
+    await desk.gateway.engine.query(lambda state: state.store.commit(changes))
+    return {}
+
+
 EXAMPLES = {
+    "ResolvePayouts": Example(
+        {"payout_ids": ["01"], "resolution": "PAYOUT_RESOLUTION_PAID_BY_HAND", "reason": "why"},
+        {
+            "payout_ids": ["02"],
+            "run_id": Refused("run"),
+            "resolution": "PAYOUT_RESOLUTION_PUT_BACK",
+            "is_cash": True,
+            "reason": "another",
+        },
+        {"undownloaded_run_ids": ["unknown"]},
+        add_open_payouts,
+    ),
     "SetPayoutDestination": Example(
         {"user": "cafe", "iban": "DE02120300000000202051", "holder": "Ann", "bank": "HDFC", "reason": "why"},
         {"user": "kiosk", "iban": "AT611904300234573201", "holder": "Ben", "bank": "ICICI", "reason": "another"},

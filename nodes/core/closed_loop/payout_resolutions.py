@@ -1,0 +1,106 @@
+"""The rules by which staff resolve a payout.
+
+resolution          applies to                       moves
+PUT_BACK            open, returned                   a deposit, or it is owed again if the account is closed
+PAID_BY_HAND        open, returned, owed, in doubt   a withdrawal, if a recovery has discarded the first one
+BANK_PAID           in doubt                         the same
+BANK_DID_NOT_PAY    in doubt                         as for PUT_BACK, unless the withdrawal was discarded
+"""
+
+from msgspec.structs import replace
+
+from nodes.core.closed_loop.payouts import (
+    Payout,
+    PayoutDestination,
+    PayoutResolution,
+    PayoutRun,
+    PayoutState,
+    state_of,
+)
+from nodes.core.models import Decision, Kind
+from nodes.core.validation import format_payment_id
+
+_UNPAID = PayoutResolution.PUT_BACK, PayoutResolution.BANK_DID_NOT_PAY
+APPLIES_TO = {
+    PayoutResolution.PUT_BACK: (PayoutState.OPEN, PayoutState.RETURNED),
+    PayoutResolution.PAID_BY_HAND: (
+        PayoutState.OPEN,
+        PayoutState.RETURNED,
+        PayoutState.OWED,
+        PayoutState.IN_DOUBT,
+    ),
+    PayoutResolution.BANK_PAID: (PayoutState.IN_DOUBT,),
+    PayoutResolution.BANK_DID_NOT_PAY: (PayoutState.IN_DOUBT,),
+}
+"""The states in which each resolution is possible. A request for a whole run selects the first of them."""
+
+
+def to_words(member: PayoutState | PayoutResolution) -> str:
+    """Return a state or a resolution in lower-case words, such as ``in doubt``."""
+    return member.name.lower().replace("_", " ")
+
+
+def is_resolved(payout: Payout, resolution: PayoutResolution) -> bool:
+    """Return whether a request for ``resolution`` has nothing left to do."""
+    is_owed_again = payout.resolution is PayoutResolution.OWED_AGAIN and resolution in _UNPAID
+    return payout.resolution is resolution or is_owed_again
+
+
+def find_obstacle(payout: Payout, run: PayoutRun | None, resolution: PayoutResolution) -> str:
+    """Return why a payout cannot be resolved in this way, or an empty string."""
+    if payout.pending_resolution not in (PayoutResolution.NONE, resolution):
+        return f'its resolution as "{to_words(payout.pending_resolution)}" was interrupted, so repeat that one'
+    if (state := state_of(payout)) not in APPLIES_TO[resolution]:
+        return f"it is {to_words(state)}"
+    if run and not run.sealed_at_us:
+        return "its run is not finished"
+    if payout.sent_date and not payout.returned_date and resolution is not PayoutResolution.BANK_PAID:
+        return f"a statement shows that the bank sent it on {payout.sent_date}"
+    return ""
+
+
+def transaction_for(payout: Payout, resolution: PayoutResolution) -> Kind | None:
+    """Return the kind of transaction that a resolution needs, or None if the wallet is already right."""
+    if resolution in _UNPAID:
+        return Kind.DEPOSIT if payout.withdrawal_id else None
+    return None if payout.withdrawal_id else Kind.WITHDRAWAL
+
+
+def needs_freeze(payout: Payout) -> bool:
+    """Return whether a payout's money is in its wallet, although its owner may have received it."""
+    return state_of(payout) is PayoutState.IN_DOUBT and not payout.withdrawal_id
+
+
+def with_withdrawal(payout: Payout, withdrawal: Decision | None) -> Payout:
+    """Return a payout that records this committed withdrawal, or none."""
+    if withdrawal is None:
+        return replace(payout, withdrawal_id="", withdrawn_sequence=0, withdrawn_at_us=0, shortfall_minor=0)
+    return replace(
+        payout,
+        withdrawal_id=format_payment_id(withdrawal.transaction.payment_id),
+        withdrawn_sequence=withdrawal.sequence,
+        withdrawn_at_us=withdrawal.decided_at_us,
+        shortfall_minor=payout.amount_minor - withdrawal.transaction.amount_minor,
+    )
+
+
+def with_resolution(
+    payout: Payout, resolution: PayoutResolution, at_us: int = 0, actor: str = "", sequence: int = 0
+) -> Payout:
+    """Return a payout with a complete resolution, or with none."""
+    return replace(
+        payout,
+        resolution=resolution,
+        pending_resolution=PayoutResolution.NONE,
+        resolved_at_us=at_us,
+        resolved_by=actor,
+        resolved_sequence=sequence,
+        is_cash=False,
+    )
+
+
+def restore_request(destination: PayoutDestination, payout: Payout) -> PayoutDestination:
+    """Open the request again that a payout has used up in vain, unless the destination has been set since."""
+    if destination.requested_at_us or destination.set_at_us > payout.requested_at_us or payout.replaces:
+        return destination
+    return replace(destination, requested_at_us=payout.requested_at_us)
