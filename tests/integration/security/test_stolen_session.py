@@ -43,6 +43,7 @@ TERMS = {"per_charge_minor": 5, "per_period_minor": 50, "period": checkout_pb2.P
 CHALLENGED = "a challenge"
 PAIR, WATCH, ASK = "ApiKeyService/PairTill", "FeedService/WatchTill", "CheckoutService/CreatePaymentRequest"
 CANCEL, UNDO = "CheckoutService/CancelPaymentRequest", "CheckoutService/UndoSale"
+PAYEE = {"iban": "DE02120300000000202051", "holder": "Mallory"}
 NEW_CODE = {"name": "Lena", "scopes": ["SCOPE_PAIRING"], "expires_in": {"seconds": 600}}
 
 
@@ -65,7 +66,7 @@ READS = names("""
     FeedService/ListEvents FeedService/WatchEvents FeedService/GetStatements FileService/ResolveAccounts
     FileService/FindOutcomes OperatorService/TracePayment PasskeyService/ListPasskeys
     ApiKeyService/GetCurrentApiKey FeedService/GetDailySales PaymentService/LookUpPayee
-    CashService/ListDrawers
+    CashService/ListDrawers PayoutService/GetPayoutStatus
 """)
 LOGOUT, ACCEPT = "PaymentService/Logout", "ProposalService/AcceptProposal"
 PROTECTIVE = names("OperatorService/RetryInDoubt OperatorService/AuthorizeChaos ProposalService/RejectProposal")
@@ -79,6 +80,7 @@ OPERATOR_CHANGES = {
     "CashService/ResizeFloat": [
         {"payment_id": str(uuid4()), "account": "bob@HDFC", "float_minor": 5, "reason": "why"}
     ],
+    "PayoutService/SetPayoutDestination": [{"user": "bob", "reason": "why", **PAYEE}],
     "AdminService/AddUser": [
         {"name": "mallory", "role": role, "invite": True, **_WHY} for role in (Role.CUSTOMER, Role.OPERATOR)
     ],
@@ -265,6 +267,7 @@ def alice(gateway):
             "ApiKeyService/RevokeApiKey": {"id": key.id},
             "PasskeyService/RenamePasskey": {"id": first.passkey.id, "name": "Other"},
             "FileService/RegisterFile": {"name": "salaries", "sha256": bytes(32)},
+            "PayoutService/CancelPayoutRequest": {},
         },
     )
 
@@ -447,6 +450,7 @@ def test_an_old_password_and_a_live_session_move_no_money_and_create_no_access(g
         ("PaymentService/Login", old_password | {"new_password": "a thief's own words"}, CODE.UNAUTHENTICATED),
         (PAIR, {}, CODE.PERMISSION_DENIED),
         (WATCH, {}, CODE.PERMISSION_DENIED),
+        ("PayoutService/RequestPayout", PAYEE | {"password": "alice123"}, CODE.PERMISSION_DENIED),  # a merchant
         ("PaymentService/PayMany", {"payments": [payment()]}, CODE.PERMISSION_DENIED),
         ("PasskeyService/CompletePasskeyLogin", {"credential": thief.sign(login_options)}, CODE.PERMISSION_DENIED),
         (
