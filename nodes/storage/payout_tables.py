@@ -25,7 +25,7 @@ async def select_in(select: _Select, table: str, column: str, values: Iterable[A
 
 
 class PayoutReader:
-    """Reads payouts, their runs and their destinations. A page begins after the key ``after``, which may be empty."""
+    """Reads payouts, their runs and their destinations. A page begins after the key ``after``."""
 
     def __init__(self, query: Query, select: _Select) -> None:
         self._query = query
@@ -55,7 +55,7 @@ class PayoutReader:
         return await select_in(self._select, PAYOUT, "withdrawn_sequence", sequences)
 
     async def in_states(self, states: Iterable[PayoutState], after: str = "", limit: int = 2**62) -> list[Payout]:
-        """Return the next ``limit`` payouts that are in one of the distinct ``states``, in the order of their IDs."""
+        """Return the next ``limit`` payouts in one of the distinct ``states``, in the order of their IDs."""
         clauses = "WHERE indexed_state = $1 AND id > $2 ORDER BY id LIMIT $3"
         found = [row for state in states for row in await self._select(PAYOUT, clauses, int(state), after, limit)]
         return sorted(found, key=lambda payout: payout.id)[:limit]

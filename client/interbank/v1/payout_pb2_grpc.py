@@ -218,7 +218,7 @@ class PayoutServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListPayouts(self, request, context):
-        """Returns a page of up to 1,000 payouts that match every filter, in the order of their IDs. At least one filter
+        """Returns a page of up to 500 payouts that match every filter, in the order of their IDs. At least one filter
         is required. A page may be empty although another one follows.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -441,7 +441,7 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
     """Returns one run, or fails with `NOT_FOUND`."""
 
     ListPayouts: _PayoutServiceListPayoutsType
-    """Returns a page of up to 1,000 payouts that match every filter, in the order of their IDs. At least one filter
+    """Returns a page of up to 500 payouts that match every filter, in the order of their IDs. At least one filter
     is required. A page may be empty although another one follows.
     """
 
@@ -667,7 +667,7 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.payout_pb2.ListPayoutsRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.payout_pb2.ListPayoutsResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.ListPayoutsResponse]]:
-        """Returns a page of up to 1,000 payouts that match every filter, in the order of their IDs. At least one filter
+        """Returns a page of up to 500 payouts that match every filter, in the order of their IDs. At least one filter
         is required. A page may be empty although another one follows.
         """
 

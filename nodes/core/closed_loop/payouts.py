@@ -59,7 +59,7 @@ class PayoutRun(Record, frozen=True):
     id: str
     bank: str
     window: int
-    """The closed window whose stalls are paid, or 0 for the members who have asked and the leavers who are owed."""
+    """The closed window whose stalls are paid, or 0 for the members who have asked or who are owed."""
     currency: str
     planned_at_us: int
     planned_by: str
@@ -223,22 +223,18 @@ _RESOLVED_STATES = {
 
 
 def state_of(payout: Payout) -> PayoutState:
-    """Return the state of a payout. After a crash, a planned one may have a withdrawal that it does not show yet."""
-    if payout.replaced_by:
-        return PayoutState.REPLACED
-    if payout.resolution in _RESOLVED_STATES:
-        return _RESOLVED_STATES[payout.resolution]
-    if payout.is_in_doubt and not payout.resolution:
-        return PayoutState.IN_DOUBT
-    if payout.left_out:
-        return PayoutState.LEFT_OUT
-    if payout.returned_date:
-        return PayoutState.RETURNED
-    if payout.sent_date or payout.resolution is PayoutResolution.BANK_PAID:
-        return PayoutState.SENT
-    if not payout.withdrawal_id:
-        return PayoutState.PLANNED
-    return PayoutState.OPEN if payout.run_id else PayoutState.OWED
+    """Return the state of a payout. After a crash, a planned one may not show its withdrawal yet."""
+    cases = (
+        (payout.replaced_by, PayoutState.REPLACED),
+        (payout.resolution in _RESOLVED_STATES, _RESOLVED_STATES.get(payout.resolution)),
+        (payout.is_in_doubt and not payout.resolution, PayoutState.IN_DOUBT),
+        (payout.left_out, PayoutState.LEFT_OUT),
+        (payout.returned_date, PayoutState.RETURNED),
+        (payout.sent_date or payout.resolution is PayoutResolution.BANK_PAID, PayoutState.SENT),
+        (not payout.withdrawal_id, PayoutState.PLANNED),
+        (not payout.run_id, PayoutState.OWED),
+    )
+    return next((state for applies, state in cases if applies and state), PayoutState.OPEN)
 
 
 def new_payout_id(entropy: bytes) -> str:

@@ -1,6 +1,5 @@
 """The service with which operators preview and run a batch of deposits or withdrawals."""
 
-import asyncio
 from collections.abc import AsyncIterator, Sequence
 
 from interbank.v1 import funding_pb2 as pb
@@ -11,7 +10,7 @@ from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.bulk_funding import actions
 from nodes.gateway.services.bulk_funding.codec import add_rows, parse_batch, parse_run, results_to_proto
 from nodes.gateway.services.bulk_funding.funder import Funder
-from nodes.gateway.services.bulk_funding.payouts import check_payout
+from nodes.gateway.services.bulk_funding.payouts import check_payout, payout_lock
 from nodes.gateway.services.bulk_funding.preview import match_batch, preview_batch
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
 from nodes.gateway.services.proposals.action import current_approval, runs
@@ -28,7 +27,6 @@ class FundingService(funding_pb2_grpc.FundingServiceServicer):
         self._engine = engine
         self._funder = Funder(engine, submitter, currency)
         self._currency = currency
-        self._payout_lock = asyncio.Lock()
 
     async def PreviewBatch(self, request: pb.PreviewBatchRequest, context: Context) -> pb.PreviewBatchResponse:
         """Compare a batch with the records and the balances."""
@@ -61,7 +59,7 @@ class FundingService(funding_pb2_grpc.FundingServiceServicer):
         """Order the rows that have not been committed yet."""
         batch, actor = parse_run(request, self._currency), actor_of(current_caller(), request.actor)
         if batch.window:
-            async with self._payout_lock:  # The payouts of two windows can count the same takings.
+            async with payout_lock(self._engine):
                 await match_batch(self._engine, batch)
                 approval = current_approval.get()
                 await check_payout(self._engine, batch, approval.proposed_after if approval else None)

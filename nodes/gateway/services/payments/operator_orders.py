@@ -5,6 +5,7 @@ from interbank.names import split_account
 from interbank.v1 import account_pb2, cash_pb2
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED
 from interbank.v1.proposal_pb2 import PROPOSAL_STATE_REFUSED
+from nodes.core.closed_loop.payouts import is_reserved_for_payouts
 from nodes.core.kinds import FROM_BANK, FUNDING, STATUS_CHANGES
 from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Transaction
 from nodes.core.validation import ValidationError, validate_follow_on
@@ -54,7 +55,9 @@ def parse_order(
         validate_follow_on(amount_minor, request.memo)
     except ValidationError as error:
         raise invalid_fields(*error.violations) from error
-    return payment_id_from_request(request.payment_id)
+    if is_reserved_for_payouts(payment_id := payment_id_from_request(request.payment_id)):
+        raise invalid_fields(("payment_id", "has a form that is reserved for payouts: choose a random UUID"))
+    return payment_id
 
 
 def name_account(account: str) -> str:

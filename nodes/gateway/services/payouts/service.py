@@ -1,20 +1,25 @@
 """Serves payout.proto. The other modules of this package do the work."""
 
 from collections.abc import Callable
+from functools import partial
 
 from interbank.v1 import payout_pb2 as pb
 from interbank.v1 import payout_pb2_grpc
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import parse_actor
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.bulk_funding.funder import Funder
-from nodes.gateway.services.payments.submitter import Submitter
+from nodes.gateway.services.payments.submitter import Submitter, actor_of
+from nodes.gateway.services.payouts import plans, records
 from nodes.gateway.services.payouts.destinations import SET_PAYOUT_DESTINATION, Destinations
 from nodes.gateway.services.payouts.downloads import Downloads
 from nodes.gateway.services.payouts.resolution_action import RESOLVE_PAYOUTS
 from nodes.gateway.services.payouts.resolutions import Resolver
+from nodes.gateway.services.payouts.run_action import START_PAYOUT_RUN
+from nodes.gateway.services.payouts.runs import start_run
 from nodes.gateway.services.proposals.action import runs
-from nodes.rpc.context import Context, peer_host
+from nodes.rpc.context import Context, current_caller, peer_host
 
 
 class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
@@ -74,31 +79,41 @@ class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
         self, request: pb.PreviewPayoutRunRequest, context: Context
     ) -> pb.PreviewPayoutRunResponse:
         """Return whom a run would pay."""
-        raise NotImplementedError
+        return await plans.preview(self._engine, self._access, request, actor_of(current_caller(), ""))
 
     async def PlanPayoutRun(self, request: pb.PlanPayoutRunRequest, context: Context) -> pb.PlanPayoutRunResponse:
         """Store what `PreviewPayoutRun` returns as a planned run."""
-        raise NotImplementedError
+        actor = parse_actor(actor_of(current_caller(), request.actor))
+        run = await plans.plan(self._engine, self._access, request, actor)
+        self._audit.record(current_caller(), "plan_payout_run", run=run.id, bank=run.bank, actor=actor)
+        return pb.PlanPayoutRunResponse(run=run)
 
+    @runs(START_PAYOUT_RUN)
     async def StartPayoutRun(
         self, request: pb.StartPayoutRunRequest, context: Context
     ) -> pb.StartPayoutRunResponse:
-        """Withdraw the planned amounts."""
-        raise NotImplementedError
+        """Withdraw what is left of the planned amounts, and seal the run."""
+        actor = parse_actor(actor_of(current_caller(), request.actor))
+        self._audit.record(current_caller(), "start_payout_run", run=request.run_id, actor=actor)
+        await start_run(self._engine, self._funder, request.run_id, actor)
+        self._note_change()
+        return pb.StartPayoutRunResponse(
+            run=await self._engine.read(partial(records.describe_run, request.run_id))
+        )
 
     async def ListPayoutRuns(
         self, request: pb.ListPayoutRunsRequest, context: Context
     ) -> pb.ListPayoutRunsResponse:
         """Return a page of the runs."""
-        raise NotImplementedError
+        return await records.list_runs(self._engine, request)
 
     async def GetPayoutRun(self, request: pb.GetPayoutRunRequest, context: Context) -> pb.GetPayoutRunResponse:
         """Return one run."""
-        raise NotImplementedError
+        return pb.GetPayoutRunResponse(run=await self._engine.read(partial(records.describe_run, request.run_id)))
 
     async def ListPayouts(self, request: pb.ListPayoutsRequest, context: Context) -> pb.ListPayoutsResponse:
-        """Return a page of up to 1,000 payouts that match every filter."""
-        raise NotImplementedError
+        """Return a page of the payouts that match every filter."""
+        return await records.list_payouts(self._engine, request)
 
     async def DownloadPayoutFile(
         self, request: pb.DownloadPayoutFileRequest, context: Context

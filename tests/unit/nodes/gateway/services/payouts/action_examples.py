@@ -1,5 +1,8 @@
 """See `tests.support.gateway.action_examples`."""
 
+from unittest.mock import AsyncMock
+
+from nodes.common.clock import clock
 from nodes.core.closed_loop.payouts import Payout, PayoutRun
 from nodes.storage.gateway_tables import save_payouts
 from tests.support.gateway.action_examples import Example, Refused
@@ -21,7 +24,17 @@ async def add_open_payouts(desk, _):
     return {}
 
 
+async def add_plans(desk, monkeypatch):
+    """Store two planned runs. The banks of a `Desk` take no snapshots, so leave out the reconciliation."""
+    monkeypatch.setattr("nodes.gateway.services.payouts.run_action._describe_books", AsyncMock(return_value=[]))
+    runs = [PayoutRun(key * 24, "HDFC", 0, "INR", clock.now_us(), "dave", payout_count=1) for key in "12"]
+    changes = save_payouts([Payout(run.id, run.id, "bob", "HDFC", 5, 1) for run in runs], runs)
+    await desk.gateway.engine.query(lambda state: state.store.commit(changes))
+    return {}
+
+
 EXAMPLES = {
+    "StartPayoutRun": Example({"run_id": "1" * 24}, {"run_id": "2" * 24}, prepare=add_plans),
     "ResolvePayouts": Example(
         {"payout_ids": ["01"], "resolution": "PAYOUT_RESOLUTION_PAID_BY_HAND", "reason": "why"},
         {

@@ -1,0 +1,169 @@
+"""Decides whom a payout run pays, what is unusual about a payout, and whether a planned one may still be paid.
+
+    a run for       pays                        to                                    the amount
+    a window        each stall                  a destination that staff have set     that the stall is owed
+    the members     each member who has asked   the destination that she confirmed    of her available balance
+                    each owed payout            its owner's destination               of that payout
+
+The same function, `find_obstacle`, judges an account when the run is planned and again when it is started.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from itertools import dropwhile
+from statistics import median_low
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from interbank.money import PAYMENT_MAX
+from nodes.core.closed_loop.batches import Funds
+from nodes.core.closed_loop.payouts import (
+    DestinationSource,
+    LeftOut,
+    Note,
+    Payout,
+    PayoutDestination,
+    PayoutRun,
+    PayoutState,
+    state_of,
+)
+from nodes.core.closed_loop.sepa import sepa_name
+from nodes.core.users.name_search import NameSearch
+from nodes.core.users.registry import User
+
+PAYOUTS_MAX = 5000
+"""The most payouts of one run. The proposal that lists them must fit into one message."""
+_DAY_US = 24 * 3600 * 10**6
+PLAN_LIFETIME_US = 2 * _DAY_US
+_LOGIN_CHANGE_US = 7 * _DAY_US
+_LARGE_FACTOR = 10
+"""An amount is large if it exceeds the run's median by this factor."""
+
+
+class Payee(NamedTuple):
+    """What the records say about the owner of an account."""
+
+    user: User
+    destination: PayoutDestination | None
+    payouts: Sequence[Payout]
+    """All of the user's payouts, newest first."""
+
+
+def is_expired(run: PayoutRun, now_us: int) -> bool:
+    """Return whether a plan is too old to be started."""
+    return not run.started_at_us and now_us - run.planned_at_us > PLAN_LIFETIME_US
+
+
+def _usable_destination(run: PayoutRun, payout: Payout, payee: Payee) -> PayoutDestination | None:
+    destination, user = payee.destination, payee.user
+    if not (destination and destination.iban):
+        return None
+    if destination.source is DestinationSource.STAFF:
+        return destination if run.window or payout.replaces else None
+    is_void = destination.set_at_us <= user.secured_at_us
+    return None if is_void or run.window or user.merchant else destination
+
+
+def address(run: PayoutRun, payout: Payout, payee: Payee) -> Payout:
+    """Return the payout with the IBAN, the holder and the request that apply now. They may all be empty."""
+    if not (destination := _usable_destination(run, payout, payee)):
+        return replace(payout, iban="", holder="", requested_at_us=0)
+    is_requested = not (run.window or payout.replaces) and destination.bank == run.bank
+    return replace(
+        payout,
+        iban=destination.iban,
+        holder=sepa_name(destination.holder) if run.pain_version else destination.holder,
+        requested_at_us=destination.requested_at_us if is_requested else 0,
+    )
+
+
+def find_obstacle(run: PayoutRun, payout: Payout, payee: Payee, started_runs: Collection[str]) -> LeftOut:
+    """Return why an addressed payout must not be paid now, apart from its amount.
+
+    ``started_runs`` are the IDs of the runs that are started and not sealed. A payout of such a run may have a
+    withdrawal that its record does not show yet.
+    """
+    now, user, is_request = address(run, payout, payee), payee.user, not (run.window or payout.replaces)
+    owed = {other.id for other in payee.payouts if state_of(other) is PayoutState.OWED}
+    has_rival = any(
+        other.run_id != run.id and other.run_id in started_runs and state_of(other) is PayoutState.PLANNED
+        for other in payee.payouts
+        if (other.bank, other.replaces) == (payout.bank, payout.replaces)
+    )
+    obstacles = (
+        (not payout.replaces and user.merchant and user.merchant.is_cashier, LeftOut.CASHIER),
+        (is_request and not user.is_enabled, LeftOut.INACTIVE),
+        (has_rival or (payout.replaces and payout.replaces not in owed), LeftOut.IN_ANOTHER_RUN),
+        (is_request and not now.requested_at_us, LeftOut.REQUEST_ENDED),
+        ((now.iban, now.holder) != (payout.iban, payout.holder), LeftOut.DESTINATION_CHANGED),
+        (now.requested_at_us != payout.requested_at_us, LeftOut.REQUEST_ENDED),
+        (not payout.iban and (run.pain_version or not run.window), LeftOut.NO_IBAN),
+    )
+    return next((reason for applies, reason in obstacles if applies), LeftOut.NONE)
+
+
+def fit_to_funds(payout: Payout, funds: Funds | None) -> Payout:
+    """Reduce a payout to what its account can pay, or leave it out. One that replaces another needs no funds."""
+    if payout.replaces:
+        return payout
+    amount_minor = max(0, min(payout.amount_minor, funds.available_minor if funds else 0, PAYMENT_MAX))
+    is_inactive = not (funds and funds.is_active)
+    reason = LeftOut.INACTIVE if is_inactive else LeftOut.NONE if amount_minor else LeftOut.NOTHING_OWED
+    return replace(payout, amount_minor=amount_minor, left_out=reason)
+
+
+def has_recent_login_change(user: User, since_us: int) -> bool:
+    """Return whether a user's login was set or secured in the week before ``since_us``, or later."""
+    fields = "password_digest", "identity", "passkeys", "secured_at_us"
+    return any(user.set_at_us.get(field, -_LOGIN_CHANGE_US) > since_us - _LOGIN_CHANGE_US for field in fields)
+
+
+def has_replaced_login(history: Iterable[User]) -> bool:
+    """Return whether a user's records, oldest first, show another login than the one that she first activated."""
+    records = list(dropwhile(lambda user: user.activation, history))
+    logins = {(it.password_digest, it.identity, *(key.id for key in it.passkeys)) for it in records}
+    return len(logins) > 1 or any(user.secured_at_us for user in records)
+
+
+def find_notes(run: PayoutRun, payout: Payout, payee: Payee, name: str, iban_users: Counter[str]) -> Note:
+    """Return what is unusual about an addressed payout's destination.
+
+    ``name`` is the owner's name on record, and ``iban_users`` counts the destinations that have each IBAN. Once
+    the bank has sent money to a destination, only the notes that can arise later are repeated.
+    """
+    if not (payout.iban and (destination := payee.destination)):
+        return Note(0)
+    sent = [other for other in payee.payouts if state_of(other) is PayoutState.SENT]
+    is_new = not (sent and sent[0].created_at_us > destination.set_at_us)
+    has_changed = destination.is_changed or (sent and sent[0].iban not in ("", payout.iban))
+    is_by_staff = destination.source is DestinationSource.STAFF
+    notes = (
+        (is_new and has_changed, Note.CHANGED_IBAN),
+        (iban_users[payout.iban] > 1, Note.SHARED_IBAN),
+        (is_new and name and not NameSearch(name).matches(destination.holder), Note.OTHER_HOLDER),
+        (is_new and payout.holder != destination.holder, Note.TRANSLITERATED),
+        (is_by_staff and not run.window, Note.ENTERED_BY_STAFF),
+        (is_new and is_by_staff and destination.set_by == run.planned_by, Note.SET_BY_PROPOSER),
+    )
+    return Note(sum(note for applies, note in notes if applies))
+
+
+def finish_plan(payouts: Sequence[Payout]) -> list[Payout]:
+    """Leave out what does not fit into one run, mark the large amounts, and sort the payouts for review."""
+    paid = [payout for payout in payouts if not payout.left_out]
+    left_out = [payout for payout in payouts if payout.left_out]
+    left_out += [replace(payout, left_out=LeftOut.RUN_FULL) for payout in paid[PAYOUTS_MAX:]]
+    usual_minor = median_low([payout.amount_minor for payout in paid] or [0])
+    paid = [
+        replace(it, notes=int(it.notes | Note.LARGE_AMOUNT))
+        if it.amount_minor > _LARGE_FACTOR * usual_minor
+        else it
+        for it in paid[:PAYOUTS_MAX]
+    ]
+    return review_order(paid) + left_out
+
+
+def review_order(payouts: Iterable[Payout]) -> list[Payout]:
+    """Return the unusual payouts first. A transliterated name is common, so it comes after the other notes."""
+    return sorted(payouts, key=lambda it: (it.notes in (0, Note.TRANSLITERATED), not it.notes, it.user))

@@ -1,0 +1,120 @@
+"""Reads runs and their payouts, a page at a time, so that payments continue in between."""
+
+import re
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import TypeVar
+
+from interbank.names import fold_user, is_user_name
+from interbank.v1 import payout_pb2 as pb
+from nodes.core.closed_loop.payout_plans import Payee
+from nodes.core.closed_loop.payouts import Payout, PayoutRun, PayoutState, state_of
+from nodes.gateway.batch import ReadState
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import PAGE_TOKEN_RULE, check_field
+from nodes.gateway.registry.people import read_owner_names
+from nodes.gateway.services.payouts.codec import payout_to_proto, run_to_proto
+from nodes.rpc.errors import NotFound
+from nodes.storage.interface import GatewayStore
+from nodes.storage.payout_tables import PayoutReader
+
+PAGE = 200
+"""How many payouts one query checks or writes, while payments wait."""
+_ROWS_PER_READ = 500
+_RUNS_PER_RESPONSE = 50
+_ID = re.compile("[0-9a-f]{24}")
+_RUNS_TOKEN = re.compile(f"([0-9]{{1,18}})/({_ID.pattern})")
+
+_Row = TypeVar("_Row")
+
+
+async def read_pages(
+    engine: PaymentEngine,
+    method_of: Callable[[PayoutReader], Callable[[str, int], Awaitable[list[_Row]]]],
+    key_of: Callable[[_Row], str],
+) -> list[_Row]:
+    """Return all rows of a reader's method that accepts ``after`` and ``limit``."""
+
+    async def read(after: str, state: ReadState) -> list[_Row]:
+        return await method_of(state.store.tables.payouts)(after, _ROWS_PER_READ)
+
+    rows = page = await engine.read(partial(read, ""))
+    while len(page) == _ROWS_PER_READ:
+        rows = rows + (page := await engine.read(partial(read, key_of(page[-1]))))
+    return rows
+
+
+async def read_payouts(engine: PaymentEngine, run_id: str) -> list[Payout]:
+    """Return the payouts of a run, in the order of their IDs."""
+    return await read_pages(engine, lambda reader: partial(reader.of_run, run_id), lambda payout: payout.id)
+
+
+async def require_run(run_id: str, state: ReadState) -> PayoutRun:
+    """Return a run that has been planned completely. Raises `NotFound`."""
+    run = await state.store.tables.payouts.load_run(run_id) if _ID.fullmatch(run_id) else None
+    if not (run and run.payout_count):
+        raise NotFound("there is no such payout run: a plan is deleted unless it is started within two days")
+    return run
+
+
+async def load_started_runs(store: GatewayStore) -> set[str]:
+    """Return the IDs of the runs that are started and not sealed."""
+    return {run.id for run in await store.tables.payouts.unsealed_runs() if run.started_at_us}
+
+
+async def load_payees(store: GatewayStore, payouts: Iterable[Payout]) -> dict[str, Payee]:
+    """Return the records about the owners of a page of payouts, by user name."""
+    reader, users = store.tables.payouts, await store.registry.load_users({payout.user for payout in payouts})
+    destinations, histories = await reader.load_destinations(users), {name: list[Payout]() for name in users}
+    for payout in await reader.of_users(users):
+        histories[payout.user].append(payout)
+    return {name: Payee(user, destinations.get(name), histories[name]) for name, user in users.items()}
+
+
+async def describe_run(run_id: str, state: ReadState) -> pb.PayoutRun:
+    """Return a run with its totals. Raises `NotFound`."""
+    return run_to_proto(await require_run(run_id, state), await state.store.tables.payouts.totals(run_id))
+
+
+async def list_runs(engine: PaymentEngine, request: pb.ListPayoutRunsRequest) -> pb.ListPayoutRunsResponse:
+    """Return a page of the runs, newest first."""
+
+    async def describe(run: PayoutRun, state: ReadState) -> pb.PayoutRun:
+        return run_to_proto(run, await state.store.tables.payouts.totals(run.id))
+
+    token = _RUNS_TOKEN.fullmatch(request.page_token)
+    check_field("page_token", bool(token or not request.page_token), PAGE_TOKEN_RULE)
+    before = (int(token[1]), token[2]) if token else (2**62, "")
+    runs = await engine.read(lambda state: state.store.tables.payouts.runs(before, _RUNS_PER_RESPONSE))
+    return pb.ListPayoutRunsResponse(
+        runs=[await engine.read(partial(describe, run)) for run in runs if run.payout_count],
+        next_page_token=f"{runs[-1].planned_at_us}/{runs[-1].id}" if len(runs) == _RUNS_PER_RESPONSE else "",
+    )
+
+
+async def list_payouts(engine: PaymentEngine, request: pb.ListPayoutsRequest) -> pb.ListPayoutsResponse:
+    """Return a page of the payouts that match a request's filters."""
+    run_id, user, after = request.run_id, fold_user(request.user), request.page_token
+    check_field("run_id", bool(run_id or user or request.states), "is required, unless another filter is given")
+    check_field("run_id", not run_id or bool(_ID.fullmatch(run_id)), "must be the ID of a payout run")
+    check_field("user", not user or is_user_name(user), "must be the name of a user")
+    check_field("states", {*request.states} <= {*map(int, PayoutState)}, "must be states of a payout")
+    check_field("page_token", not after or bool(_ID.fullmatch(after)), PAGE_TOKEN_RULE)
+    states = {*map(PayoutState, request.states)}
+
+    async def read(state: ReadState) -> list[Payout]:
+        reader = state.store.tables.payouts
+        if user:
+            found = sorted(await reader.of_users([user]), key=lambda payout: payout.id)
+            return [payout for payout in found if payout.id > after][:_ROWS_PER_READ]
+        if run_id:
+            return await reader.of_run(run_id, after, _ROWS_PER_READ)
+        return await reader.in_states(states, after, _ROWS_PER_READ)
+
+    page = await engine.read(read)
+    found = [it for it in page if run_id in ("", it.run_id) and (not states or state_of(it) in states)]
+    names = await read_owner_names(engine, {payout.account for payout in found})
+    return pb.ListPayoutsResponse(
+        payouts=[payout_to_proto(payout, names[payout.account]) for payout in found],
+        next_page_token=page[-1].id if len(page) == _ROWS_PER_READ else "",
+    )

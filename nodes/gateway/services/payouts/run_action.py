@@ -1,0 +1,114 @@
+"""The operator's action that starts a payout run (`nodes.gateway.services.proposals.action`).
+
+The audit log records a proposal's details, so only its steps contain names and IBANs.
+"""
+
+from collections.abc import Sequence
+from functools import partial
+
+from interbank.money import format_money
+from interbank.v1 import payout_pb2 as pb
+from interbank.v1 import proposal_pb2
+from nodes.core.closed_loop.batches import describe_largest, shorten
+from nodes.core.closed_loop.payout_plans import review_order
+from nodes.core.closed_loop.payouts import Note, Payout, PayoutRun, PayoutState, state_of
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.registry.people import read_owner_names
+from nodes.gateway.services.payouts.records import read_payouts, require_run
+from nodes.gateway.services.payouts.runs import check_plan
+from nodes.gateway.services.proposals.action import DONE, Action, Description, Detail, Outcome, Scope, warn
+from nodes.gateway.services.reconciliation.books import Books, find_cut
+from nodes.presentation.payouts import LEFT_OUT_TEXTS, NOTE_TEXTS
+from nodes.rpc.errors import FailedPrecondition
+
+
+async def _describe(request: pb.StartPayoutRunRequest, scope: Scope) -> Description:
+    engine = scope.engine
+    run = await engine.query(partial(check_plan, request.run_id))
+    if request.actor != run.planned_by:  # The notes say which IBANs the planner has set.
+        raise FailedPrecondition(f"{run.planned_by} has planned this run: plan one yourself, and propose that")
+    payouts = review_order(await read_payouts(engine, run.id))
+    total = format_money(sum(payout.amount_minor for payout in payouts), run.currency)
+    accounts, noun = {payout.account for payout in payouts}, "stalls" if run.window else "members"
+    title = f"Pay out {total} to " + (f"{len(accounts):,} {noun}" if len(accounts) > 1 else payouts[0].account)
+    source = f"One file for the account {run.debtor_iban}" if run.pain_version else "By hand, from a spreadsheet"
+    details = [
+        ("Run", run.id),
+        ("Total", total),
+        ("Largest sum", describe_largest(((it.account, it.amount_minor) for it in payouts), run.currency)),
+        ("Transfers", source),
+        (
+            "Effect",
+            "Each amount below is withdrawn once, and is then paid to the IBAN beside it. A payout is left out if"
+            " its IBAN has changed, its request has ended or its money is no longer there.",
+        ),
+        *await _describe_books(engine, run),
+    ]
+    for note in Note:
+        if noted := [payout.account for payout in payouts if payout.notes & note]:
+            text = f"{NOTE_TEXTS[note]}: {shorten(noted)}"
+            details += [("Note", text)] if note is Note.TRANSLITERATED else warn(text)
+    return Description(title + (f" for window {run.window}" if run.window else ""), details)
+
+
+async def _describe_books(engine: PaymentEngine, run: PayoutRun) -> list[Detail]:
+    books = await Books.open(engine, await engine.query(partial(find_cut, run.bank, 0)))
+    sections = (await books.add_up(await books.read_unrecorded_balances({}), None)).sections()
+    if not (account := books.real.account):
+        text = "No statement has been imported, so nobody has checked that the real account holds this money"
+        return warn(text) if run.debtor_iban else [("Reconciliation", text)]
+    amount = format_money(abs(sections.surplus_minor), run.currency)
+    text = f"{amount}, with the statements up to {account.imported_through}"
+    if sections.surplus_minor >= 0:
+        return [("Surplus", text)]
+    return [("Shortfall", text), *warn(f"{run.bank} holds {amount} less real money than it owes")]
+
+
+async def _list_steps(
+    request: pb.StartPayoutRunRequest, engine: PaymentEngine, _: int
+) -> Sequence[proposal_pb2.ProposalStep]:
+    payouts = review_order(await read_payouts(engine, request.run_id))
+    names = await read_owner_names(engine, {payout.account for payout in payouts})
+    return [_to_step(payout, names[payout.account]) for payout in payouts]
+
+
+def _to_step(payout: Payout, name: str) -> proposal_pb2.ProposalStep:
+    states = {
+        PayoutState.PLANNED: proposal_pb2.STEP_STATE_LEFT,
+        PayoutState.LEFT_OUT: proposal_pb2.STEP_STATE_DECLINED,
+    }
+    parts = [payout.holder, payout.iban or ("Erased" if payout.is_erased else "No IBAN")]
+    parts += (
+        [LEFT_OUT_TEXTS[payout.left_out]] if payout.left_out else [NOTE_TEXTS[it] for it in Note(payout.notes)]
+    )
+    return proposal_pb2.ProposalStep(
+        action="Payout" if payout.notes in (0, Note.TRANSLITERATED) else "Unusual payout",
+        account=payout.account,
+        name=name,
+        amount_minor=payout.amount_minor,
+        note=" · ".join(filter(None, parts)),
+        state=states.get(state_of(payout), proposal_pb2.STEP_STATE_DONE),
+    )
+
+
+async def _is_started(request: pb.StartPayoutRunRequest, scope: Scope) -> bool:
+    """Return whether a run has been approved, so that one operator can finish it without its proposal."""
+    return bool((await scope.engine.query(partial(require_run, request.run_id))).started_at_us)
+
+
+def _judge(response: pb.StartPayoutRunResponse) -> Outcome:
+    if all(total.state == pb.PAYOUT_STATE_LEFT_OUT for total in response.run.totals):
+        return proposal_pb2.PROPOSAL_STATE_REFUSED, "every payout was left out"
+    return DONE
+
+
+START_PAYOUT_RUN = Action(
+    pb.StartPayoutRunRequest,
+    subject=lambda _: "",
+    describe=_describe,
+    effect=lambda request: request.run_id,
+    is_repeat=_is_started,
+    judge=_judge,
+    list_steps=_list_steps,
+    annotate=lambda request: proposal_pb2.Proposal(payout_run_id=request.run_id),
+)

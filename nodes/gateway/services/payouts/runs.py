@@ -1,0 +1,149 @@
+"""Starts a planned run, withdraws its money a page at a time, and seals it.
+
+The decisions under a payout's payment IDs say whether its money has moved, and its record follows them. A run can
+therefore be interrupted between any two commits, and a repeat does what is left.
+"""
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from nodes.common.clock import clock
+from nodes.core.closed_loop.batches import PAYOUT_REASON, account_of, is_final_decline
+from nodes.core.closed_loop.payout_plans import find_obstacle, is_expired
+from nodes.core.closed_loop.payouts import LeftOut, Payout, PayoutRun, PayoutState, payout_id_of, state_of
+from nodes.core.models import BY_OPERATOR, Decision, Kind
+from nodes.core.validation import format_payment_id
+from nodes.gateway.batch import GatewayState, ReadState
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.bulk_funding.attempts import Series, load_series
+from nodes.gateway.services.bulk_funding.funder import Funder
+from nodes.gateway.services.bulk_funding.payouts import find_owed, payout_lock
+from nodes.gateway.services.payouts.pain import digest_file, write_file
+from nodes.gateway.services.payouts.records import PAGE, load_payees, load_started_runs, read_payouts, require_run
+from nodes.gateway.services.proposals.action import after_first_commit
+from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, Unavailable
+from nodes.storage.copy import pages
+from nodes.storage.gateway_tables import save_payouts
+
+_MEMBER_REASON = "Payout to your bank account"
+
+
+async def check_plan(run_id: str, state: ReadState) -> PayoutRun:
+    """Return a run that has been started, or that may be. Raises `RpcError`."""
+    run = await require_run(run_id, state)
+    if is_expired(run, clock.now_us()):
+        raise FailedPrecondition("this payout run was planned over two days ago: plan a new one")
+    settings = await state.store.registry.newest_banks()
+    ibans = {bank.name: bank.iban for bank in (settings and settings.banks) or ()}
+    if not run.started_at_us and ibans.get(run.bank) != run.debtor_iban:
+        raise FailedPrecondition(
+            f"the real account of {run.bank} has changed since this run was planned: plan a new one"
+        )
+    return run
+
+
+async def start_run(engine: PaymentEngine, funder: Funder, run_id: str, actor: str) -> None:
+    """Do whatever is left of a run. Raises `RpcError`, which is `Unavailable` if a repeat can do more."""
+
+    async def mark_started(state: GatewayState) -> PayoutRun:
+        _require_records(state)
+        if not (run := await check_plan(run_id, state)).started_at_us:
+            run = replace(run, started_at_us=clock.now_us(), started_by=actor)
+            await state.store.commit(save_payouts(runs=[run]))
+        return run
+
+    async with payout_lock(engine):
+        if (run := await engine.query(mark_started)).sealed_at_us:
+            return
+        with after_first_commit():
+            owed_minor = await find_owed(engine, run.window) if run.window else {}
+            reason = PAYOUT_REASON.format(run.window) if run.window else _MEMBER_REASON
+            planned = [it.id for it in await read_payouts(engine, run.id) if state_of(it) is PayoutState.PLANNED]
+            for page in pages(planned, PAGE):
+                advance = partial(_advance, run, page, owed_minor)
+                try:
+                    await funder.order_payouts(Kind.WITHDRAWAL, await engine.query(advance), reason, actor)
+                finally:
+                    is_left = bool(await engine.query(advance))
+                if is_left:
+                    raise Unavailable(f"{run.bank} is unavailable", retry_after_s=RETRY_AFTER_S)
+            await _seal(engine, run)
+
+
+def _require_records(state: GatewayState) -> None:
+    if state.may_lack_records:
+        raise Unavailable("the gateway's records may be incomplete", retry_after_s=RETRY_AFTER_S)
+
+
+async def _advance(
+    run: PayoutRun, payout_ids: Sequence[str], owed_minor: Mapping[str, int], state: GatewayState
+) -> list[Payout]:
+    """Record what has become of some planned payouts, in one commit. Return those whose withdrawal is due."""
+    _require_records(state)
+    store, coordinator = state.store, state.coordinator
+    stored = await store.tables.payouts.load_many(payout_ids)
+    planned = [payout for payout in stored.values() if state_of(payout) is PayoutState.PLANNED]
+    series = {payout.id: Series.of_payout(payout.id) for payout in planned}
+    await load_series(store, series.values())
+    # An interrupted call or a recovery can leave an attempt that may still commit, so it must not be left out.
+    attempts = *coordinator.in_flight, *coordinator.contradicted
+    undecided = {payout_id_of(payment_id) for payment_id, initiator in attempts if initiator == BY_OPERATOR}
+    payees, started_runs = await load_payees(store, planned), await load_started_runs(store)
+    due, changed, destinations = [], [], []
+    for payout in planned:
+        outcome, payee = series[payout.id].outcome(), payees[payout.user]
+        if outcome and outcome.is_committed:
+            changed.append(_with_withdrawal(payout, outcome))
+            if payee.destination and 0 < payout.requested_at_us == payee.destination.requested_at_us:
+                destinations.append(replace(payee.destination, requested_at_us=0))
+        elif payout.id in undecided:
+            due.append(payout)
+        elif outcome and is_final_decline(outcome, 0):
+            changed.append(replace(payout, left_out=LeftOut.DECLINED))
+        elif reason := find_obstacle(run, payout, payee, started_runs):
+            changed.append(replace(payout, left_out=reason))
+        elif run.window and payout.amount_minor > owed_minor.get(payout.account, 0):
+            changed.append(replace(payout, left_out=LeftOut.OWED_LESS))
+        elif payout.replaces:
+            changed += _take_over(payout, next(other for other in payee.payouts if other.id == payout.replaces))
+        else:
+            due.append(payout)
+    if changed:
+        await store.commit(save_payouts(changed, destinations=destinations))
+    return due
+
+
+def _with_withdrawal(payout: Payout, decision: Decision) -> Payout:
+    transaction = decision.transaction
+    effect = transaction.kind, account_of(transaction), transaction.amount_minor
+    if effect != (Kind.WITHDRAWAL, payout.account, payout.amount_minor):  # The bank must pay only what has left.
+        return replace(payout, left_out=LeftOut.DECLINED)
+    return replace(
+        payout,
+        withdrawal_id=format_payment_id(transaction.payment_id),
+        withdrawn_sequence=decision.sequence,
+        withdrawn_at_us=decision.decided_at_us,
+    )
+
+
+def _take_over(payout: Payout, owed: Payout) -> tuple[Payout, Payout]:
+    withdrawal = {name: getattr(owed, name) for name in ("withdrawal_id", "withdrawn_sequence", "withdrawn_at_us")}
+    return replace(payout, **withdrawal), replace(owed, replaced_by=payout.id)
+
+
+async def _seal(engine: PaymentEngine, run: PayoutRun) -> None:
+    payouts, run = await read_payouts(engine, run.id), replace(run, sealed_at_us=clock.now_us())
+    if all(payout.left_out for payout in payouts):
+        run = replace(run, pain_version="")
+    if run.pain_version:
+        run = replace(run, file_digest=digest_file(await asyncio.to_thread(write_file, run, payouts)))
+
+    async def save(state: GatewayState) -> None:
+        position = await state.store.tables.position()
+        sealed = replace(run, sealed_timeline=position.timeline, sealed_serial=position.serial + 1)
+        await state.store.commit(save_payouts(runs=[sealed]))
+
+    await engine.query(save)

@@ -1,0 +1,27 @@
+"""Words the notes of a payout for staff, and the reasons for leaving one out."""
+
+from nodes.core.closed_loop.payouts import LeftOut, Note
+
+NOTE_TEXTS = {
+    Note.CHANGED_IBAN: "The IBAN has changed",
+    Note.SHARED_IBAN: "Somebody else has the same IBAN",
+    Note.LARGE_AMOUNT: "The amount is unusually large",
+    Note.OTHER_HOLDER: "The holder differs from the name on record",
+    Note.TRANSLITERATED: "The holder's name is respelled for the bank",
+    Note.ENTERED_BY_STAFF: "Staff have entered the IBAN",
+    Note.SET_BY_PROPOSER: "The proposer has set the IBAN",
+    Note.LOGIN_CHANGED: "The login was changed recently",
+}
+LEFT_OUT_TEXTS = {
+    LeftOut.NO_IBAN: "There is no IBAN",
+    LeftOut.DESTINATION_CHANGED: "The IBAN or its holder has changed since the run was planned",
+    LeftOut.REQUEST_ENDED: "The request was withdrawn, voided or answered by another run",
+    LeftOut.OWED_LESS: "The stall is now owed less",
+    LeftOut.DECLINED: "The withdrawal was declined",
+    LeftOut.NOTHING_OWED: "Nothing is owed, or no money is available",
+    LeftOut.INACTIVE: "The account is frozen or closed, or its owner is locked or disabled",
+    LeftOut.CASHIER: "The balance is a cashier's float",
+    LeftOut.EXCLUDED: "The account was excluded",
+    LeftOut.IN_ANOTHER_RUN: "Another run is paying it",
+    LeftOut.RUN_FULL: "This run is full, so it waits for the next one",
+}
