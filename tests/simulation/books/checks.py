@@ -79,6 +79,7 @@ def check_transfers(cluster: Cluster, model: Model, genuine: Counter) -> None:
     for entry_id, row in counted.items():
         if row.entry.key.amount_minor > 0:
             is_resolved = entry_id in credited or bool(row.disposition)
+            is_resolved |= any(payout in model.resolved for payout in row.entry.order.payouts)
             require_equal(entry_id in listed, not is_resolved, f"whether {row} is listed")
     [account] = cluster.call("ListUnmatchedTransfers").accounts
     require_equal(
@@ -93,7 +94,7 @@ def check_reconciliation(cluster: Cluster, model: Model, bank: str, window: int,
     what = f"window {window} of {bank}"
     page, expected = (
         cluster.call("GetReconciliation", bank=bank, window=window),
-        model.reconcile(bank, day, sequence),
+        model.reconcile(bank, day, sequence, window),
     )
     require_equal(page.last_date, str(day), f"the last day of {what}")
     found = Counter({_name_of(line.code): line.amount_minor for line in page.lines})

@@ -39,6 +39,7 @@ from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payments.service import PaymentService
 from nodes.gateway.services.payments.submitter import Submitter
+from nodes.gateway.services.payouts.service import PayoutService
 from nodes.gateway.services.reconciliation.service import ReconciliationService
 from nodes.gateway.services.settlement.schedule import Schedule, close_windows
 from nodes.gateway.services.settlement.service import SettlementService
@@ -158,6 +159,10 @@ class Cluster:
         token = self.call("Login", by=caller(), user=user, password=_PASSWORD).token
         principal = self._access.authenticator.authenticate(token, caller().binding)
         return caller()._replace(principal=principal, token=token)
+
+    def request_payout(self, user: str, iban: str) -> None:
+        """Let a member ask for her balance."""
+        self.call("RequestPayout", by=self.log_in(user), iban=iban, holder=user, password=_PASSWORD)
 
     def close_month(self) -> None:
         """Let the gateway's schedule close the open window, which must be due."""
@@ -307,6 +312,7 @@ class Cluster:
             SettlementService(engine, audit, submitter),
             BankStatementService(engine, audit, Funder(engine, submitter, CURRENCY)),
             ReconciliationService(engine, CURRENCY),
+            PayoutService(engine, audit, access, submitter),
         ]
         self._engines = [engine]
         for name in _BANKS:

@@ -22,7 +22,7 @@ FLOATS_MINOR = {f"desk1@{BANK}": 30_000, f"desk2@{BANK}": 20_000, f"desk3@{CASH_
 
 NOW = 2**63
 """A sequence number after all others."""
-OWED = "MEMBERS", "STALLS", "WAITING_CREDITS"
+OWED = "MEMBERS", "STALLS", "WAITING_CREDITS", "PAYOUTS"
 HELD = "REAL_ACCOUNT", "CASH_IN_DRAWERS", "CASH_IN_OFFICE"
 
 
@@ -34,6 +34,23 @@ class Key(NamedTuple):
     reference: str = ""
 
 
+class Payout(NamedTuple):
+    """One transfer in a file for the real bank."""
+
+    id: str
+    end_to_end_id: str
+    iban: str
+    amount_minor: int
+
+
+class Order(NamedTuple):
+    """The payouts that a debit sends or a credit returns. A debit for a whole file omits the ``rejected`` ones."""
+
+    payouts: tuple[Payout, ...] = ()
+    rejected: tuple[Payout, ...] = ()
+    message_id: str = ""
+
+
 class Entry(NamedTuple):
     """An entry on a statement, after ``position`` others. ``recalls`` is the credit that it takes back."""
 
@@ -41,6 +58,7 @@ class Entry(NamedTuple):
     kind: str
     position: int
     recalls: Key | None = None
+    order: Order = Order()
 
     @property
     def counts(self) -> bool:
@@ -180,9 +198,13 @@ class Model:
     """The IDs of the deposits and withdrawals that staff have marked as cash."""
     credits: dict[str, tuple[str, Key]] = field(default_factory=dict)
     """The ID and the key of the entry that a deposit credits, by the ID of the deposit."""
+    payout_movements: set[str] = field(default_factory=set)
+    """The IDs of the payouts' withdrawals, and of the deposits that put payouts back."""
+    resolved: dict[Payout, tuple[str, int]] = field(default_factory=dict)
+    """What staff have done about a payout (put back, cash or transfer), and the window that was open then."""
 
-    def reconcile(self, bank: str, last_day: date, last_sequence: int) -> Counter[str]:
-        """Return the amount of each line."""
+    def reconcile(self, bank: str, last_day: date, last_sequence: int, window: int) -> Counter[str]:
+        """Return the amount of each line. For the present, ``window`` is 0."""
         records = self.records if bank == BANK else Records()
         first_day = records.first_day if records.first_day and records.first_day <= last_day else None
         movements = [movement for movement in self.movements if movement.sequence <= last_sequence]
@@ -207,10 +229,15 @@ class Model:
             lines["CASH_IN_OFFICE"] -= records.earlier_cash_minor
         credited = self.credited_ids(last_sequence)
         recall_days = {row.entry.recalls: row.entry.key.day for row in records.rows.values()}
+        sent = self._add_payouts(lines, [row.entry for row in booked.values()], window) if bank == BANK else set()
         for entry_id, row in booked.items():
             amount_minor = row.entry.key.amount_minor
             lines["REAL_ACCOUNT"] += amount_minor
-            if amount_minor < 0:
+            if sent.intersection(row.entry.order.payouts):
+                payouts_minor = sum(payout.amount_minor for payout in row.entry.order.payouts)
+                lines["PAYOUTS"] += payouts_minor if amount_minor > 0 else -payouts_minor
+                lines["OTHER_DEBITS"] -= payouts_minor - abs(amount_minor)
+            elif amount_minor < 0:
                 lines["OTHER_DEBITS"] += amount_minor
             elif entry_id in credited:
                 pass
@@ -219,12 +246,24 @@ class Model:
             elif (
                 recall_days.get(row.entry.key, date.max) <= last_day
                 or (row.disposition and not row.is_dismissed_after_recall)
-                or row.entry.kind == "returned payout"
+                or row.entry.kind in ("returned by hand", "returned payout")
             ):
                 lines["OTHER_CREDITS"] += amount_minor
             else:
                 lines["WAITING_CREDITS"] += amount_minor
         return lines
+
+    def _add_payouts(self, lines: Counter[str], booked: Iterable[Entry], window: int) -> set[Payout]:
+        """Add the payouts that staff have paid by hand, and return those whose debits the cluster can recognize."""
+        for payout, (how, resolved_in) in self.resolved.items():
+            if how != "put back" and resolved_in <= (window or resolved_in):
+                lines["PAYOUTS"] -= payout.amount_minor
+                lines["CASH_IN_OFFICE"] -= payout.amount_minor * (how == "cash")
+                lines["OTHER_WITHDRAWALS"] += payout.amount_minor * (how == "transfer")
+        orders = (entry.order for entry in booked if entry.kind in ("payout", "payout file"))
+        return {
+            payout for order in orders if self.resolved.keys() >= {*order.rejected} for payout in order.payouts
+        }
 
     def credited_ids(self, last_sequence: int = NOW) -> set[str]:
         """Return the IDs of the entries whose deposits have committed by a sequence number."""
@@ -253,6 +292,8 @@ class Model:
         """Return the line of a transaction, or an empty string if it credits a booked entry."""
         if movement.payer and movement.payee:
             return "OTHER_BANKS"
+        if movement.id in self.payout_movements:
+            return "PAYOUTS"
         if movement.is_opening:
             return "OTHER_DEPOSITS" if first_day and movement.day >= first_day else "STARTING_SURPLUS"
         entry_id, key = self.credits.get(movement.id, ("", None))

@@ -28,6 +28,7 @@ from tests.simulation.books.model import (
     File,
     Key,
     Model,
+    Payout,
     Records,
     Row,
     count_keys,
@@ -39,6 +40,7 @@ _FIRST_DAY = date(2026, 3, 22)
 _CUSTOMERS = (*MEMBERS, f"dora@{CASH_BANK}", *STALLS)
 _WHY = {"actor": "eve", "reason": "a test"}
 _DISPOSITIONS = "CASH_PAID_IN", "OWN_MONEY", "SENT_BACK", "DEPOSITED_BY_HAND"
+_IBANS = "DE02120300000000202051", "DE02500105170137075030", "DE02100500000054540402"
 _STEPS_PER_DAY = 5
 
 
@@ -52,6 +54,7 @@ class Play:
         self._first_day = _FIRST_DAY + random.randrange(1, 4) * DAY
         """The day with which staff begin their first statement."""
         self._ordered, self._forged = set[str](), Counter[Key]()
+        self._rejected: list[Payout] = []
         self._last_days: dict[int, date] = {}
         self._steps: dict[Callable[[], None], float] = {
             self._pay: 4,
@@ -65,6 +68,9 @@ class Play:
             self._upload_forged: 0.6,
             self._resolve: 4,
             self._change_disposition: 0.5,
+            self._pay_out: 1.2,
+            self._return_payout: 1,
+            self._resolve_payout: 1.5,
             self._close_by_hand: 0.4,
             self._restart: 0.3,
             self._back_up: 0.3,
@@ -358,9 +364,8 @@ class Play:
     def _resolve(self) -> None:
         """Assign or dismiss a waiting credit, not always wisely."""
         rows, listed = self._model.records.rows, checks.list_unmatched(self._cluster)
-        waiting = [
-            entry_id for entry_id in rows if entry_id in listed and rows[entry_id].entry.key.amount_minor > 0
-        ]
+        waiting = [key for key, row in rows.items() if key in listed and row.entry.key.amount_minor > 0]
+        waiting = [key for key in waiting if not rows[key].entry.order.payouts]
         for entry_id in self._random.sample(waiting, min(2, len(waiting))):
             row, state = rows[entry_id], listed[entry_id].state
             if state != pb.BANK_TRANSFER_STATE_REVERSAL and self._random.random() < 0.4:
@@ -390,6 +395,56 @@ class Play:
         self._cluster.call(
             "ResolveTransfer", id=entry_id, disposition=f"TRANSFER_DISPOSITION_{disposition}", **_WHY
         )
+
+    # -- payouts ----------------------------------------------------------------
+    # A backup follows each run and each resolution, so a recovery loses only what the statements said about them.
+
+    def _pay_out(self) -> None:
+        """Pay out some members. Their balances first get a last digit that no other entry has."""
+        cluster, random = self._cluster, self._random
+        for account, iban in random.sample([*zip(MEMBERS, _IBANS, strict=True)], random.randint(1, 3)):
+            odd_minor = (3 - self._model.balances_minor()[account]) % 10
+            self._change("DEPOSIT", account, 10 * random.randrange(10, 900) + odd_minor)
+            cluster.request_payout(account.partition("@")[0], iban)
+        run = cluster.call("PlanPayoutRun", bank=BANK, actor="eve").run
+        cluster.commits_left = random.choice((None, random.randrange(8)))
+        try:
+            cluster.call("StartPayoutRun", run_id=run.id, actor="eve")
+        except Killed:
+            self._note("killed payout run")
+            self._check_payout_movements()
+            cluster.call("StartPayoutRun", run_id=run.id, actor="eve")
+        self._check_payout_movements()
+        cluster.call("DownloadPayoutFile", run_id=run.id, actor="eve")
+        listed = sorted(cluster.call("ListPayouts", run_id=run.id).payouts, key=lambda payout: payout.account)
+        payouts = [Payout(it.id, it.end_to_end_id, it.iban, it.amount_minor) for it in listed]
+        self._rejected += self._bank.execute(self._today, payouts, run.message_id)
+        self._back_up()
+
+    def _check_payout_movements(self) -> None:
+        """Take the transactions since the last check that the test has not ordered for those of payouts."""
+        known = self._ordered | {movement.id for movement in self._model.movements}
+        new = {movement.id for movement in checks.read_movements(self._cluster)} - known
+        self._model.payout_movements |= new
+        self._ordered |= new
+        self._check()
+
+    def _return_payout(self) -> None:
+        self._bank.return_payout(self._today)
+
+    def _resolve_payout(self) -> None:
+        """Resolve a payout that the bank has not sent, or whose return has been imported."""
+        entries = (row.entry for row in self._model.records.rows.values() if row.entry.kind == "returned payout")
+        unpaid = [*self._rejected, *(entry.order.payouts[0] for entry in entries)]
+        if unpaid := [payout for payout in unpaid if payout not in self._model.resolved]:
+            payout, how = self._random.choice(unpaid), self._random.choice(("put back", "cash", "transfer"))
+            self._note(f"{'rejected' if payout in self._rejected else 'returned'} payout resolved", (payout, how))
+            resolution = f"PAYOUT_RESOLUTION_{'PUT_BACK' if how == 'put back' else 'PAID_BY_HAND'}"
+            fields = {"payout_ids": [payout.id], "resolution": resolution, "is_cash": how == "cash"}
+            self._cluster.call("ResolvePayouts", **fields, **_WHY)
+            self._model.resolved[payout] = how, self._open_window()
+            self._check_payout_movements()
+            self._back_up()
 
     # -- faults -----------------------------------------------------------------
 

@@ -6,7 +6,20 @@ from random import Random
 
 from interbank.v1 import bank_statement_pb2 as pb
 from nodes.core.closed_loop.top_up import reference_of
-from tests.simulation.books.model import BANK, CURRENCY, DAY, IBAN, Cut, Entry, File, Key, count_keys, total
+from tests.simulation.books.model import (
+    BANK,
+    CURRENCY,
+    DAY,
+    IBAN,
+    Cut,
+    Entry,
+    File,
+    Key,
+    Order,
+    Payout,
+    count_keys,
+    total,
+)
 
 MEMBERS = tuple(f"{name}@{BANK}" for name in ("anna", "ben", "cleo"))
 
@@ -18,8 +31,8 @@ _WEIGHTS = {
     "mistyped reference": 1,
     "stranger's reference": 1,
     "fee": 2,
-    "payout": 1,
-    "returned payout": 1,
+    "paid by hand": 1,
+    "returned by hand": 1,
     "cash paid in": 2,
     "own money": 1,
     "pending": 1,
@@ -46,9 +59,9 @@ class RealBank:
             reference = random.choice(MEMBERS)
         elif kind == "stranger's reference":
             reference = f"nobody@{BANK}"
-        elif kind in ("fee", "payout", "sent back"):
+        elif kind in ("fee", "paid by hand", "sent back"):
             amount_minor = -amount_minor
-        elif kind == "returned payout":
+        elif kind == "returned by hand":
             amount_minor = self._unique_amount_minor()
         elif kind == "recallable":  # Among equal credits, it would be a matter of taste which one is recalled.
             amount_minor, reference = self._unique_amount_minor(), random.choice((*MEMBERS, ""))
@@ -60,6 +73,33 @@ class RealBank:
             recalls = random.choice(recent)
             amount_minor, reference = -recalls.amount_minor, recalls.reference
         self.entries.append(Entry(Key(day, amount_minor, reference), kind, len(self.entries), recalls))
+
+    def execute(self, day: date, payouts: list[Payout], message_id: str) -> list[Payout]:
+        """Book a payout file as one debit or as several, and return the payouts that were not sent."""
+        random = self._random
+        rejected = [payout for payout in payouts if random.random() < 0.25]
+        sent = tuple(payout for payout in payouts if payout not in rejected)
+        if sent and random.random() < 0.5:
+            order = Order(sent, tuple(rejected), random.choice((message_id, "")))
+            self._book_order(day, "payout file", -sum(payout.amount_minor for payout in sent), order)
+            return rejected
+        for payout in payouts:
+            if payout in sent or random.random() < 0.5:
+                kind = "payout" if payout in sent else "diverted payout"
+                self._book_order(day, kind, -payout.amount_minor, Order((payout,)))
+        return rejected
+
+    def return_payout(self, day: date) -> None:
+        """Let a payout come back, perhaps less a fee, if there is one that can."""
+        left = dict[Payout, bool]()
+        for entry in self.entries:
+            left |= dict.fromkeys(entry.order.payouts, entry.kind in ("payout", "payout file"))
+        if sent := [payout for payout, is_sent in left.items() if is_sent]:
+            payout, fee_minor = self._random.choice(sent), self._random.choice((0, 10))
+            self._book_order(day, "returned payout", payout.amount_minor - fee_minor, Order((payout,)))
+
+    def _book_order(self, day: date, kind: str, amount_minor: int, order: Order) -> None:
+        self.entries.append(Entry(Key(day, amount_minor), kind, len(self.entries), order=order))
 
     def forge(self, day: date) -> tuple[Entry, Entry]:
         """Return a credit that was never booked, and a debit that would hide it."""
@@ -110,16 +150,23 @@ class RealBank:
                 reference = reference_of(account) if account else ""
                 if entry.kind == "mistyped reference":
                     reference = f"RF00{reference_of(MEMBERS[0])[4:]}"
-                statement.entries.add(
+                stated = statement.entries.add(
                     booking_date=str(day),
                     amount_minor=abs(amount_minor),
                     currency="CHF" if entry.kind == "foreign" else CURRENCY,
                     is_credit=amount_minor > 0,
                     is_booked=entry.kind != "pending",
                     is_reversal=entry.kind == "recall",
-                    is_return=entry.kind == "returned payout",
+                    is_return=entry.kind in ("returned by hand", "returned payout"),
+                    file_ids=entry.order.message_id,
                     bank_reference=f"B{entry.position}{entry.kind[0]}" if has_references else "",
                     text=f"{wording}{reference}",
                     counterparty=f"Payer {abs(amount_minor)}",
                 )
+                if entry.order.payouts and entry.kind != "payout file":
+                    [payout] = entry.order.payouts
+                    stated.end_to_end_id = payout.end_to_end_id
+                    stated.counterparty_iban = (
+                        "NL91ABNA0417164300" if entry.kind == "diverted payout" else payout.iban
+                    )
         return statement

@@ -17,6 +17,8 @@ RARE_EVENTS = {
     "killed import",
     "lost record of a credit",
     "refusal",
+    "rejected payout resolved",
+    "returned payout resolved",
     "step back that keeps a credit",
     "upload edited",
     "upload forged",

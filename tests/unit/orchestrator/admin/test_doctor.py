@@ -257,6 +257,7 @@ def test_an_account_name_that_a_bank_chose_cannot_put_a_command_into_the_advice(
     [
         (WarningCode.SHORTFALL, {"warn"}),
         (WarningCode.BANK_STATEMENT_OVERDUE, {"warn"}),
+        (WarningCode.PAYOUT_OVERDUE, {"warn"}),
         (WarningCode.COMMIT_LOG_BEHIND, {"fail"}),
     ],
 )
