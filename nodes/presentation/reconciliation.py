@@ -109,6 +109,7 @@ ITEM_KINDS = {
     "payout_in_wallet": "Payout that was sent, but is still in the wallet",
     "paid_by_hand": "Payout paid by hand",
     "payout_entry": "Payout on the bank account",
+    "payout_written_off": "Payout that its wallet no longer covered",
 }
 """The label of every `ReconciliationItemKind`."""
 

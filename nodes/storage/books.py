@@ -130,18 +130,21 @@ def _marked_by_entry(last_date: str) -> tuple[str, str]:
 
 
 _MARKS_PAYOUT = " OR ".join(f"EXISTS (SELECT 1 {clauses})" for clauses in _marked_by_entry("$8"))
-_PAID_BY_HAND = f"""
-resolution = {PayoutResolution.PAID_BY_HAND:d} AND resolved_at_us <= $2 AND withdrawn_sequence > 0
+_PAID_BY_HAND = f"resolution = {PayoutResolution.PAID_BY_HAND:d} AND resolved_at_us <= $2"
+_WRITTEN_OFF = f"""
+resolution IN ({PayoutResolution.PAID_BY_HAND:d}, {PayoutResolution.BANK_PAID:d}) AND resolved_at_us <= $2
+AND shortfall_minor > 0
 """
 _PAYOUT_DEBTS = {
-    "withdrawn_sequence BETWEEN 1 AND $4 AND replaced_by = ''": 1,
-    _is_booked("sent_entry_id", "$3"): -1,
-    f"{_is_booked('return_entry_id', '$3')} AND {_is_booked('sent_entry_id', '$3')}": 1,
-    f"{_PUT_BACK} AND resolved_sequence BETWEEN 1 AND $4": -1,
-    _PAID_BY_HAND: -1,
+    "withdrawn_sequence BETWEEN 1 AND $4 AND replaced_by = ''": "amount_minor - shortfall_minor",
+    _WRITTEN_OFF: "shortfall_minor",
+    _is_booked("sent_entry_id", "$3"): "-amount_minor",
+    f"{_is_booked('return_entry_id', '$3')} AND {_is_booked('sent_entry_id', '$3')}": "amount_minor",
+    f"{_PUT_BACK} AND resolved_sequence BETWEEN 1 AND $4": "shortfall_minor - amount_minor",
+    _PAID_BY_HAND: "-amount_minor",
 }
 """What can have happened to a payout, and how that changes the debt. A replacement takes over the withdrawal."""
-_PAYOUT_DEBT = " + ".join(f"CASE WHEN {event} THEN {sign} ELSE 0 END" for event, sign in _PAYOUT_DEBTS.items())
+_PAYOUT_DEBT = " + ".join(f"CASE WHEN {event} THEN {change} ELSE 0 END" for event, change in _PAYOUT_DEBTS.items())
 _ENTRY_FACTS = _flags(
     {
         EntryFacts.CREDIT: "is_credit",
@@ -264,6 +267,11 @@ class BooksReader:
         clauses = f"WHERE bank = $1 AND {_PAID_BY_HAND} ORDER BY id"
         return await self._select(PAYOUT, clauses, scope.bank, scope.until_us)
 
+    async def list_written_off(self, scope: PayoutScope) -> list[Payout]:
+        """Return the payouts that were paid, but that a wallet could no longer cover after a step back."""
+        clauses = f"WHERE bank = $1 AND {_WRITTEN_OFF} ORDER BY id"
+        return await self._select(PAYOUT, clauses, scope.bank, scope.until_us)
+
     async def list_payout_losses(self, scope: PayoutScope) -> list[tuple[BankTransfer, int]]:
         """Return each debit that exceeds its payouts, and each return that falls short, with the difference."""
         sent, returned = (f"(SELECT sum(payout.amount_minor) {clauses})" for clauses in _marked_by_entry("$2"))
@@ -288,9 +296,9 @@ class BooksReader:
         SELECT id, {_PAYOUT_DEBT} FROM payout WHERE bank = $1 AND id > $5 AND id <= $6 AND {_PAYOUT_DEBT} <> 0
         """  # noqa: S608
         values = scope.bank, scope.until_us, scope.last_date, scope.until, after, last or "g"
-        signs = {key: int(sign) for key, sign in await self._query(select, *values)}
-        found = sorted(await select_in(self._select, PAYOUT, "id", signs), key=lambda payout: payout.id)
-        return [(payout, signs[payout.id] * payout.amount_minor) for payout in found], last
+        debts = {key: int(minor) for key, minor in await self._query(select, *values)}
+        found = sorted(await select_in(self._select, PAYOUT, "id", debts), key=lambda payout: payout.id)
+        return [(payout, debts[payout.id]) for payout in found], last
 
     # -- the registry as of a chain entry ---------------------------------------
 

@@ -150,6 +150,8 @@ class _ReconciliationItemKindEnumTypeWrapper(google.protobuf.internal.enum_type_
     """A payout from `account` that staff have paid by hand."""
     RECONCILIATION_ITEM_KIND_PAYOUT_ENTRY: _ReconciliationItemKind.ValueType  # 25
     """The debit or the return of payouts. Among the other debits, it is what differs from those payouts, such as a fee."""
+    RECONCILIATION_ITEM_KIND_PAYOUT_WRITTEN_OFF: _ReconciliationItemKind.ValueType  # 26
+    """The part of a payout that was paid, but that `account` could no longer cover after a step back."""
 
 class ReconciliationItemKind(_ReconciliationItemKind, metaclass=_ReconciliationItemKindEnumTypeWrapper):
     """What an item of a reconciliation is."""
@@ -205,6 +207,8 @@ RECONCILIATION_ITEM_KIND_PAID_BY_HAND: ReconciliationItemKind.ValueType  # 24
 """A payout from `account` that staff have paid by hand."""
 RECONCILIATION_ITEM_KIND_PAYOUT_ENTRY: ReconciliationItemKind.ValueType  # 25
 """The debit or the return of payouts. Among the other debits, it is what differs from those payouts, such as a fee."""
+RECONCILIATION_ITEM_KIND_PAYOUT_WRITTEN_OFF: ReconciliationItemKind.ValueType  # 26
+"""The part of a payout that was paid, but that `account` could no longer cover after a step back."""
 Global___ReconciliationItemKind: typing_extensions.TypeAlias = ReconciliationItemKind
 
 @typing.final

@@ -71,7 +71,7 @@ NET_PAID_TO_BANK: Signs = {Line.OTHER_BANKS: 1}
 PAID_BY_HAND: Signs = {Line.PAYOUTS: -1, Line.OTHER_WITHDRAWALS: 1}
 PAID_IN_CASH: Signs = {Line.PAYOUTS: -1, Line.CASH_IN_OFFICE: -1}
 PAYOUT_LOSS: Signs = {Line.PAYOUTS: 1, Line.OTHER_DEBITS: -1}
-"""What a debit has beyond the payouts that it sends, or what a return lacks."""
+"""What a debit has beyond its payouts, what a return lacks, or what a wallet lacked for a payout that was paid."""
 BANK_TOTAL: Signs = {Line.MEMBERS: 1}
 """The sum of all balances. The next three only move parts of it between lines, and leave the surplus unchanged."""
 STALL_BALANCE: Signs = {Line.MEMBERS: -1, Line.STALLS: 1}

@@ -217,7 +217,8 @@ class Model:
         self._add_balances(lines, bank, movements)
         for movement in movements:
             gain_minor = movement.amount_minor * (_is_at(bank, movement.payee) - _is_at(bank, movement.payer))
-            if (line := self._line_of(movement, first_day, booked)) == "CASH_IN_OFFICE":
+            line = "PAYOUTS" if movement.id in self.payout_movements else self._line_of(movement, first_day, booked)
+            if line == "CASH_IN_OFFICE":
                 lines[line] += gain_minor
             elif line:
                 lines[line] -= gain_minor
@@ -254,7 +255,7 @@ class Model:
         return lines
 
     def _add_payouts(self, lines: Counter[str], booked: Iterable[Entry], window: int) -> set[Payout]:
-        """Add the payouts that staff have paid by hand, and return those whose debits the cluster can recognize."""
+        """Add the payouts that staff have paid by hand, and return those whose debits can be recognized."""
         for payout, (how, resolved_in) in self.resolved.items():
             if how != "put back" and resolved_in <= (window or resolved_in):
                 lines["PAYOUTS"] -= payout.amount_minor
@@ -292,8 +293,6 @@ class Model:
         """Return the line of a transaction, or an empty string if it credits a booked entry."""
         if movement.payer and movement.payee:
             return "OTHER_BANKS"
-        if movement.id in self.payout_movements:
-            return "PAYOUTS"
         if movement.is_opening:
             return "OTHER_DEPOSITS" if first_day and movement.day >= first_day else "STARTING_SURPLUS"
         entry_id, key = self.credits.get(movement.id, ("", None))

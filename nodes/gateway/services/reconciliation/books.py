@@ -12,14 +12,13 @@ from dataclasses import dataclass
 from datetime import date, datetime, time, tzinfo
 from functools import partial
 from typing import NamedTuple
-from uuid import UUID
 
 from msgspec.structs import replace
 
 from interbank.sanitize import quote
 from nodes.common.clock import clock
 from nodes.core.closed_loop import reconciliation as rules
-from nodes.core.closed_loop.payouts import Payout, first_payment_id
+from nodes.core.closed_loop.payouts import Payout
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.reconciliation import EntryFacts, FundingFacts, Reconciliation, Signs
 from nodes.core.models import BY_GATEWAY
@@ -191,6 +190,8 @@ class Books:
             found.add(rules.PAID_IN_CASH if is_cash else rules.PAID_BY_HAND, sum_minor)
         losses = await self.engine.read(lambda state: state.store.books.list_payout_losses(self.payout_scope))
         found.add(rules.PAYOUT_LOSS, sum(loss_minor for _, loss_minor in losses))
+        written_off = await self.engine.read(lambda state: state.store.books.list_written_off(self.payout_scope))
+        found.add(rules.PAYOUT_LOSS, sum(payout.shortfall_minor for payout in written_off))
         for user, amount_minor in initial_minor.items():
             found.add(self.classify_unrecorded(user), amount_minor)
         found.add(rules.BANK_TOTAL, self.total_minor)
@@ -331,7 +332,7 @@ class Books:
 async def _read_unrecorded_withdrawals(engine: PaymentEngine, cut: Cut) -> dict[int, Payout]:
     async def read(run_id: str, after: str, state: ReadState) -> str:
         page = await state.store.tables.payouts.of_run(run_id, after, _STEP_PAYOUTS)
-        series = {it: Series(str(UUID(bytes=first_payment_id(it.id)))) for it in page if not it.withdrawal_id}
+        series = {it: Series.of_payout(it.id) for it in page if not it.withdrawal_id}
         await load_series(state.store, series.values())
         for payout, attempts in series.items():
             if (outcome := attempts.outcome()) and outcome.is_committed and outcome.sequence <= cut.window.until:

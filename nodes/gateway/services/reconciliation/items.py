@@ -256,6 +256,10 @@ async def _list_payout_differences(books: Books, line: Line) -> list[pb.Reconcil
             items.append(
                 _describe_entry(replace(transfer, amount_minor=loss_minor), rules.PAYOUT_LOSS[line], None)
             )
+        for payout in await books.engine.read(lambda state: state.store.books.list_written_off(scope)):
+            kind = pb.RECONCILIATION_ITEM_KIND_PAYOUT_WRITTEN_OFF
+            items.append(item := _describe_payout(books, kind, payout, payout.resolved_at_us))
+            item.amount_minor, item.actor = rules.PAYOUT_LOSS[line] * payout.shortfall_minor, payout.resolved_by
     if line in rules.PAID_BY_HAND or line in rules.PAID_IN_CASH:
         for payout in await books.engine.read(lambda state: state.store.books.list_paid_by_hand(scope)):
             if sign := (rules.PAID_IN_CASH if payout.is_cash else rules.PAID_BY_HAND).get(line):

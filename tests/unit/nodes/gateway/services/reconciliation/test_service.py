@@ -622,6 +622,21 @@ async def test_the_rest_of_a_file_is_sent_once_its_rejected_payout_is_paid_by_ha
     assert await office.warnings() == []
 
 
+@ON_BOTH_DATABASES
+async def test_a_payout_that_is_back_in_its_wallet_is_owed_once_and_what_the_wallet_lacks_is_a_loss(office):
+    await office.commit(save_payouts([Payout("a" * 24, "", "alice", "HDFC", 100, 1, is_in_doubt=True)]))
+    payouts = Payouts(office)
+    payouts.ids = ["a" * 24]
+    assert await payouts.upload(payouts.entry(-100, 0)) == ["PAYOUT_SENT"]
+    assert await office.lines() == {"MEMBERS": 2000, "PAYOUTS": -100, "REAL_ACCOUNT": 1900}
+    assert await office.warnings() == ["payout_unresolved HDFC"]
+    payout = await office.engine.read(lambda state: state.store.tables.payouts.load("a" * 24))
+    sequence = await office.submit("alice", THE_BANK, 70, Kind.WITHDRAWAL)
+    paid = replace(payout, resolution=PayoutResolution.BANK_PAID, withdrawn_sequence=sequence, shortfall_minor=30)
+    await office.commit(save_payouts([paid]))
+    assert await office.lines() == {"MEMBERS": 1930, "REAL_ACCOUNT": 1900, "OTHER_DEBITS": -30}
+
+
 async def test_a_payout_that_is_diverted_or_paid_twice_is_a_shortfall(office):
     await (payouts := Payouts(office)).start()
     await payouts.resolve(0, PayoutResolution.PUT_BACK)
