@@ -26,12 +26,13 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from nodes.core.closed_loop.bank_transfers import BankTransfer, State, StatementEntry
-from nodes.core.closed_loop.payouts import Payout, PayoutRun, PayoutState, downloads_of, state_of
+from nodes.core.closed_loop.payouts import Payout, PayoutResolution, PayoutRun, PayoutState, downloads_of, state_of
 from nodes.core.closed_loop.real_account import add_days
 
 _DAYS_MAX = 60
 """The most days between a run's last download and an entry that belongs to the run without naming it."""
 _AT_THE_BANK = PayoutState.OPEN, PayoutState.SENT, PayoutState.RETURNED, PayoutState.IN_DOUBT
+_NOT_SENT = PayoutResolution.PUT_BACK, PayoutResolution.PAID_BY_HAND, PayoutResolution.BANK_DID_NOT_PAY
 _UNRESOLVED = PayoutState.RETURNED, PayoutState.IN_DOUBT
 
 
@@ -122,15 +123,17 @@ class _Matcher:
         ):
             return debit
         group = self._group(reference)
+        marked = [payout for payout in group if payout.sent_entry_id == debit.id]
+        self._update(marked, sent_date="", sent_entry_id="")
         if iban and group and all(payout.iban not in ("", iban) for payout in group):
-            marked = (payout for payout in group if payout.sent_entry_id == debit.id)
-            self._update(marked, sent_date="", sent_entry_id="")
             return self._record(debit, reference, State.PAYOUT_DIVERTED)
         due = [payout for payout in group if self._awaits(payout, debit)]
         if debit.is_foreign or not group:
             state, due = State.PAYOUT_MISMATCH, []
         elif due and debit.amount_minor == _total(due):
-            state = State.PAYOUT_SENT
+            # The mark stops a resolution that has just begun, unless that has already moved the money.
+            is_contested = any(it.pending_resolution in _NOT_SENT and not it.returned_date for it in due)
+            state = State.PAYOUT_PAID_TWICE if is_contested else State.PAYOUT_SENT
         elif self._pays_file(debit, group):
             state = State.PAYOUT_PAID_TWICE
         else:
@@ -168,10 +171,8 @@ class _Matcher:
         return [payout for payout in group if self._stands(payout.sent_entry_id, payout)]
 
     def _awaits(self, payout: Payout, debit: BankTransfer) -> bool:
-        if payout.sent_entry_id == debit.id:
-            return True
         is_expected = bool(payout.returned_date) or state_of(payout) in _AT_THE_BANK
-        return is_expected and not self._stands(payout.sent_entry_id, payout)
+        return is_expected and (payout.sent_entry_id == debit.id or not self._stands(payout.sent_entry_id, payout))
 
     def _may_return(self, payout: Payout, credit: BankTransfer) -> bool:
         # What comes back after a payment by hand may be that payment, which leaves its owner unpaid.

@@ -217,7 +217,9 @@ class Model:
         self._add_balances(lines, bank, movements)
         for movement in movements:
             gain_minor = movement.amount_minor * (_is_at(bank, movement.payee) - _is_at(bank, movement.payer))
-            line = "PAYOUTS" if movement.id in self.payout_movements else self._line_of(movement, first_day, booked)
+            line = (
+                "PAYOUTS" if movement.id in self.payout_movements else self._line_of(movement, first_day, booked)
+            )
             if line == "CASH_IN_OFFICE":
                 lines[line] += gain_minor
             elif line:

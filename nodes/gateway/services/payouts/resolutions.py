@@ -27,6 +27,7 @@ from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_actor, parse_reason
 from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.services.bank_statements.payouts import match_recorded_entries
 from nodes.gateway.services.bulk_funding.attempts import Series, load_series
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
@@ -181,6 +182,7 @@ class Resolver:
             problems: dict[Payout, str] = {}
             for page in _pages(left):
                 problems |= await _Page(self, request, selection, page).run()
+            await match_recorded_entries(self.engine)
             if problems:
                 error = FailedPrecondition if len(problems) == len(selection.payouts) else Aborted
                 raise error(_explain(problems))

@@ -142,3 +142,12 @@ def test_a_later_export_that_shows_another_iban_takes_the_mark_back_for_good():
     for iban in "THIEF", "IBAN-a":
         account.entries["0"] = debit(10, "a", counterparty_iban=iban)
         assert (account.match(debit(1))[0], account.states) == (DIVERTED, "OPEN OPEN OPEN")
+
+
+@pytest.mark.parametrize(("outcome", "found", "state"), [(PUT_BACK, TWICE, "PUT_BACK"), ({}, SENT, "SENT")])
+def test_a_debit_during_a_resolution_is_loud_unless_it_has_stopped_that_resolution(outcome, found, state):
+    account = Account(a={"pending_resolution": PayoutResolution.PUT_BACK})
+    assert (account.match(debit(10, "a")), account.states) == ([TWICE], "SENT OPEN OPEN")
+    account.change(a=outcome | {"pending_resolution": PayoutResolution.NONE})
+    assert (account.match(), account.states) == ([found], f"{state} OPEN OPEN")
+    assert bool(account.payouts["a"].sent_date) == (found is SENT)
