@@ -5,6 +5,7 @@ import json
 import shutil
 from contextlib import contextmanager
 from pathlib import Path
+from subprocess import PIPE
 
 import pytest
 
@@ -23,6 +24,7 @@ from tests.support.tools import require_programs
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 OWN_IBAN, STALL_IBAN = "DE89370400440532013000", "NL91ABNA0417164300"
+PIPES = {"stdout": PIPE, "stderr": PIPE, "text": True}
 
 
 def start(cluster, repository):
@@ -34,7 +36,7 @@ def start(cluster, repository):
     path.write_text(text.replace("  HDFC:\n", f"  HDFC:\n    iban: {OWN_IBAN}\n    account_holder: Union\n"))
     cluster.config = load_config(path)
     cluster.run("up")
-    cluster.run("user", "add", "cafe", "--invite", "--account=HDFC", "--merchant=Café Müller")
+    cluster.run("user", "add", "cafe", "--account=HDFC", "--merchant=Café Müller", stdin="seven green lanterns")
     cluster.run("user", "iban", "cafe", "--set", STALL_IBAN, "--account-holder=Café Müller")
     wait_until((cluster.folder / "state/backup.job.json").exists, "the first backup has been taken")
 
@@ -78,7 +80,7 @@ def test_one_command_pays_a_stall_once_and_its_file_survives_the_loss_of_the_mac
         # The command finishes an interrupted run, and waits for the shipment.
         with sealed_without_shipment(cluster, 1) as run_id:
             assert is_held_back(cluster, run_id)
-            waiting = cluster.begin(*pay, "1", "-o", "json")
+            waiting = cluster.begin(*pay, "1", "-o", "json", **PIPES)
             assert run_id in waiting.stderr.readline()
             assert not [*out.iterdir()]
         cluster.run("ship")
@@ -111,7 +113,7 @@ def test_one_command_pays_a_stall_once_and_its_file_survives_the_loss_of_the_mac
         path.write_text(path.read_text().replace("  HDFC:\n", "  HDFC:\n    pain_version: 03\n"))
         cluster.run("apply")
         sell(cluster, 2, "1")
-        waiting = cluster.begin(*pay, "2", "--yes", "-o", "json")
+        waiting = cluster.begin(*pay, "2", "--yes", "-o", "json", **PIPES)
         wait_until(lambda: cluster.report("payout", "ls")["runs"][0].keys() >= {"sealed_at"} and cluster.report("payout", "show")["payouts"], "the run is sealed")
         cluster.run("ship")
         second = json.loads(waiting.communicate()[0])
