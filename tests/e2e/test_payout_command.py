@@ -13,6 +13,8 @@ from interbank import NotStarted
 from interbank.payment_files import read_payment_file
 from interbank.v1.payout_pb2 import PlanPayoutRunRequest
 from nodes.common.lock import file_lock
+from nodes.core.closed_loop.payouts import Note
+from nodes.presentation.payouts import NOTE_TEXTS
 from orchestrator.admin.client import connect_gateway
 from orchestrator.config.cluster_yaml import load_config
 from tests.support.replicated import ReplicatedCluster
@@ -61,6 +63,10 @@ def is_held_back(cluster, run_id):
     return raised.value.reason == "NOT_SHIPPED"
 
 
+def list_states(cluster):
+    return [run["state"] for run in cluster.report("payout", "ls")["runs"]]
+
+
 def transfers(result):
     file = read_payment_file(Path(result["file"]).read_bytes())
     return file.format, [row[1:4] for row in file.instructions]
@@ -74,7 +80,9 @@ def test_one_command_pays_a_stall_once_and_its_file_survives_the_loss_of_the_mac
         start(cluster, other_disk / "repository")
         sell(cluster, 1, "12.50")
         shown = cluster.run(*pay, "1", stdin="n\n", expect=1).stderr
-        assert all(text in shown for text in ("Cafe Mueller", STALL_IBAN, "12.50", "transliterated"))
+        assert all(
+            text in shown for text in ("Cafe Mueller", STALL_IBAN, "12.50", NOTE_TEXTS[Note.TRANSLITERATED])
+        )
         assert not cluster.report("payout", "show")["payouts"]
 
         # The command finishes an interrupted run, and waits for the shipment.
@@ -114,11 +122,10 @@ def test_one_command_pays_a_stall_once_and_its_file_survives_the_loss_of_the_mac
         cluster.run("apply")
         sell(cluster, 2, "1")
         waiting = cluster.begin(*pay, "2", "--yes", "-o", "json", **PIPES)
-        wait_until(lambda: cluster.report("payout", "ls")["runs"][0].keys() >= {"sealed_at"} and cluster.report("payout", "show")["payouts"], "the run is sealed")
+        wait_until(lambda: list_states(cluster)[:2] == ["sealed"] * 2, "the second run is sealed")
         cluster.run("ship")
         second = json.loads(waiting.communicate()[0])
         assert transfers(second) == ("pain.001.001.03", [(f"iban:{OWN_IBAN}", f"iban:{STALL_IBAN}", 1350)])
-        print(shown, cluster.run("payout", "ls").stdout, cluster.run("payout", "show", run_id).stdout, cluster.run("payout", "download", second["run"]["id"], f"--out={out}").stderr)
         assert run_id in cluster.run("payout", "ls").stdout
 
 

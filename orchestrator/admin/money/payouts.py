@@ -17,7 +17,9 @@ from interbank.money import format_money
 from interbank.v1 import payout_pb2 as pb
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
+from nodes.core.closed_loop.payouts import LeftOut, Note
 from nodes.presentation import payout_spreadsheet
+from nodes.presentation.payouts import LEFT_OUT_TEXTS, NOTE_TEXTS
 from orchestrator.admin.client import AdminClient
 from orchestrator.admin.registry.users import confirm
 from orchestrator.output.console import Progress, render_table
@@ -119,10 +121,11 @@ def describe_payouts(payouts: Sequence[pb.Payout], currency: str, *, with_ids: b
     """Return the lines of a table of payouts, with the unusual ones first and those that are left out last."""
     rows = [("PAYOUT", "ACCOUNT", "NAME", "HOLDER", "IBAN", "AMOUNT", "STATE", "NOTES")]
     for payout in sorted(payouts, key=lambda payout: (bool(payout.left_out), not payout.notes, payout.account)):
-        notes = [_name(pb.PayoutLeftOut, payout.left_out), *(_name(pb.PayoutNote, note) for note in payout.notes)]
+        notes = [LEFT_OUT_TEXTS[LeftOut(payout.left_out)]] if payout.left_out else []
+        notes += [NOTE_TEXTS[Note(1 << number - 1)] for number in payout.notes]
         owner = payout.account, payout.name, payout.holder, payout.iban
         amount, state = format_money(payout.amount_minor, currency), _name(pb.PayoutState, payout.state)
-        rows.append((payout.id, *owner, amount, state, ", ".join(filter(None, notes))))
+        rows.append((payout.id, *owner, amount, state, ". ".join(notes)))
     return render_table(rows if with_ids else [row[1:] for row in rows])
 
 
