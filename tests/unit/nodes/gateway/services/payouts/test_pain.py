@@ -14,7 +14,9 @@ from nodes.gateway.services.payouts.pain import digest_file, write_file
 from tests.support.payout_files import IBAN, RUN, withdrawn
 from tests.support.tools import require_programs
 
-PAID = sorted([withdrawn("alice", 1), withdrawn("bob", 123_456, holder="O'Neill + Soehne")], key=lambda row: row.id)
+PAID = sorted(
+    [withdrawn("alice", 1), withdrawn("bob", 123_456, holder="O'Neill + Soehne")], key=lambda row: row.id
+)
 PAYOUTS = [*PAID, withdrawn("carol", 5, left_out=LeftOut.DECLINED, withdrawal_id="")]
 
 
@@ -51,7 +53,9 @@ def test_aqbanking_finds_the_same_transfers(tmp_path):
         return subprocess.check_output(command, text=True, env=os.environ | {"LC_ALL": "C.UTF-8"})
 
     (tmp_path / "file.xml").write_bytes(write_file(run, PAYOUTS))
-    aqbanking("import", "--importer=xml", f"--profile=pain_001_001_{run.pain_version}", "-f", tmp_path / "file.xml")
+    aqbanking(
+        "import", "--importer=xml", f"--profile=pain_001_001_{run.pain_version}", "-f", tmp_path / "file.xml"
+    )
     rows = aqbanking("listtrans", "-T", "$(remoteName)|$(remoteIban)|$(valueAsString)|$(endToEndReference)")
     assert rows.splitlines() == [
         f"{payout.holder}|{IBAN}|{payout.amount_minor / 100:.2f}|{end_to_end_id(payout.id)}" for payout in PAID
