@@ -67,7 +67,7 @@ def test_a_member_asks_with_her_password_sees_the_request_at_home_and_cancels_it
     assert not re.search("1203 ?0000|ller</b>", logs)
 
 
-def test_a_member_with_a_passkey_confirms_her_iban_with_it(cluster, open_page):
+def test_a_member_with_a_passkey_confirms_her_iban_with_it_and_follows_her_payout(cluster, open_page, tmp_path):
     page = open_page(cluster, "bob", "/security", viewport=PHONE)
     Device(page)
     form = page.get_by_role("form", name="Replace your password")
@@ -79,6 +79,13 @@ def test_a_member_with_a_passkey_confirms_her_iban_with_it(cluster, open_page):
     ask(page, OTHER)
     expect(page.locator("#request")).to_contain_text(OTHER)
     assert show_iban(cluster, "bob") == OTHER.replace(" ", "")
+
+    cluster.run("payout", "run", "--members", "--bank", "HDFC", "--out", str(tmp_path), "--yes")
+    page.reload()
+    expect(page.locator(".payout form")).to_have_count(0)
+    expect(page.get_by_role("list", name="Latest payouts")).to_contain_text("On its way")
+    look_at(page, "payout-open")
+    assert_accessible(page)
 
 
 def test_staff_enter_a_stalls_iban_which_the_stall_can_only_read(cluster, open_page):

@@ -55,14 +55,18 @@ def is_expired(run: PayoutRun, now_us: int) -> bool:
     return not run.started_at_us and now_us - run.planned_at_us > PLAN_LIFETIME_US
 
 
+def is_void(destination: PayoutDestination, user: User) -> bool:
+    """Return whether a thief may have entered a destination. Securing deletes it, but a recovery can revive it."""
+    return destination.source is DestinationSource.MEMBER and destination.set_at_us <= user.secured_at_us
+
+
 def _usable_destination(run: PayoutRun, payout: Payout, payee: Payee) -> PayoutDestination | None:
     destination, user = payee.destination, payee.user
     if not (destination and destination.iban):
         return None
     if destination.source is DestinationSource.STAFF:
         return destination if run.window or payout.replaces else None
-    is_void = destination.set_at_us <= user.secured_at_us
-    return None if is_void or run.window or user.merchant else destination
+    return None if is_void(destination, user) or run.window or user.merchant else destination
 
 
 def address(run: PayoutRun, payout: Payout, payee: Payee) -> Payout:

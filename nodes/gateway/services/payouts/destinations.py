@@ -14,6 +14,7 @@ from interbank.v1 import payment_pb2
 from interbank.v1 import payout_pb2 as pb
 from nodes.common.clock import clock
 from nodes.core.closed_loop.payees import PayeeError, parse_payee
+from nodes.core.closed_loop.payout_plans import is_void
 from nodes.core.closed_loop.payouts import DestinationSource, PayoutDestination, PayoutState, state_of
 from nodes.core.users.registry import User
 from nodes.gateway.access import Access
@@ -123,7 +124,8 @@ class Destinations:
 
 
 async def _load(name: str, state: GatewayState) -> PayoutDestination | None:
-    return await state.store.tables.payouts.load_destination(name)
+    found = await state.store.tables.payouts.load_destination(name)
+    return None if found is None or is_void(found, await require_user(name, state)) else found
 
 
 async def _require_member(name: str, state: GatewayState) -> User:

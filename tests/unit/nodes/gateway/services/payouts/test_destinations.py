@@ -9,7 +9,7 @@ from nodes.core.users.registry import Bank
 from nodes.gateway.auth.login_limiter import PER_USER_AND_SOURCE
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from nodes.storage.gateway_tables import save_payouts
-from tests.support.gateway.administered import BANKS
+from tests.support.gateway.administered import BANKS, hash_cheaply
 from tests.support.gateway.bank_statements import IBAN as OPERATORS
 from tests.support.gateway.calling import Passkeys, refusal
 from tests.support.gateway.desk import desk as desk
@@ -107,6 +107,17 @@ async def test_cancelling_or_securing_erases_the_members_iban(wallet):
         await wallet.call("carol", "RequestPayout", **ASK)
         await undo()
         assert await stored(wallet.gateway) is None
+
+
+async def test_a_request_that_a_recovery_revives_after_securing_stays_void(wallet):
+    await wallet.call("carol", "RequestPayout", **ASK)
+    revival = save_payouts(destinations=[await stored(wallet.gateway)])
+    await wallet.secure("carol")
+    await wallet.gateway.change("carol", password_hash=hash_cheaply("carol123"))
+    await wallet.gateway.engine.query(lambda state: state.store.commit(revival))
+    assert not (await wallet.call("carol", "GetPayoutStatus")).HasField("destination")
+    await wallet.call("carol", "RequestPayout", **ASK)
+    assert (await wallet.call("carol", "GetPayoutStatus")).destination.HasField("requested_at")
 
 
 async def test_a_member_sees_only_her_own_withdrawn_payouts_without_the_approvers_notes(wallet):
