@@ -69,7 +69,10 @@ READS = names("""
     CashService/ListDrawers PayoutService/GetPayoutStatus
 """)
 LOGOUT, ACCEPT = "PaymentService/Logout", "ProposalService/AcceptProposal"
-PROTECTIVE = names("OperatorService/RetryInDoubt OperatorService/AuthorizeChaos ProposalService/RejectProposal")
+PROTECTIVE = names("""
+    OperatorService/RetryInDoubt OperatorService/AuthorizeChaos ProposalService/RejectProposal
+    PayoutService/PlanPayoutRun PayoutService/DownloadPayoutFile
+""")
 """What an operator's session can do without the passkey."""
 _WHY = {"reason": "why", "operator_password": "dave123"}
 _DEPOSIT = {"kind": "TRANSACTION_KIND_DEPOSIT", "account": "bob@HDFC", "amount_minor": 5, "currency": "INR"}

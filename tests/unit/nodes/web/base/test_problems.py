@@ -11,6 +11,7 @@ from babel import Locale
 
 from interbank.errors import from_rpc_error
 from interbank.models import REASON_TEXTS
+from nodes.core.closed_loop.payees import PayeeFault
 from nodes.rpc import errors
 from nodes.web.base.i18n import current_locale
 from nodes.web.base.problems import describe_decline, explain, localize
@@ -69,7 +70,7 @@ def test_every_decline_reason_is_translated():
 @pytest.mark.usefixtures("german")
 def test_every_error_reason_of_the_gateway_is_documented_and_has_its_own_message():
     source = "".join(path.read_text() for path in (ROOT / "nodes").rglob("*.py"))
-    sent = {*re.findall(r'\breason="([A-Z_]+)"', source)}
+    sent = {*re.findall(r'\breason="([A-Z_]+)"', source), *PayeeFault}
     assert sent == {*re.findall(r"(?m)^\| `([A-Z_]+)` ", (ROOT / "docs/reference/status-codes.md").read_text())}
     sent -= {
         "DUPLICATE_FILE",
