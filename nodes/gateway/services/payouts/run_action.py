@@ -4,6 +4,7 @@ The audit log records a proposal's details, so only its steps contain names and 
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 
 from interbank.money import format_money
@@ -19,7 +20,7 @@ from nodes.gateway.services.payouts.runs import check_plan
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Detail, Outcome, Scope, warn
 from nodes.gateway.services.reconciliation.books import Books, find_cut
 from nodes.presentation.payouts import LEFT_OUT_TEXTS, NOTE_TEXTS
-from nodes.rpc.errors import FailedPrecondition
+from nodes.rpc.errors import FailedPrecondition, NotFound
 
 
 async def _describe(request: pb.StartPayoutRunRequest, scope: Scope) -> Description:
@@ -93,7 +94,9 @@ def _to_step(payout: Payout, name: str) -> proposal_pb2.ProposalStep:
 
 async def _is_started(request: pb.StartPayoutRunRequest, scope: Scope) -> bool:
     """Return whether a run has been approved, so that one operator can finish it without its proposal."""
-    return bool((await scope.engine.query(partial(require_run, request.run_id))).started_at_us)
+    with suppress(NotFound):  # The description and the RPC report that.
+        return bool((await scope.engine.query(partial(require_run, request.run_id))).started_at_us)
+    return False
 
 
 def _judge(response: pb.StartPayoutRunResponse) -> Outcome:
