@@ -11,11 +11,6 @@ ADVICE_LABEL = "Take care"
 """The label of the advice that accompanies every proposal of its kind."""
 
 CHECK_WHO_ASKS = "Check who is asking. Whoever receives the new activation link can spend this member's money."
-DO_NOT_PAY_YET = "Do not pay out anything yet. The member's page shows the amount once it has been withdrawn."
-EARLIER_DEPARTURE = (
-    "This member's departure was begun before. Do not pay an earlier withdrawal separately if the member's page"
-    " shows it as owed, because this departure adds to that amount."
-)
 RECOVERED_WINDOW = (
     "This window replaces the windows that were lost with the gateway's database. It contains only the amounts"
     " that they settled."

@@ -182,6 +182,16 @@ class AdminClient(Connection):
         """Revoke all access that an attacker may have set up in a user's account. Retry after an error."""
         return self._call(lambda: self._admin.SecureUser, request, timeout=deadlines.slow_call_s)
 
+    def preview_offboarding(
+        self, request: admin_pb2.PreviewOffboardingRequest
+    ) -> admin_pb2.PreviewOffboardingResponse:
+        """Return the balances of members, and what would prevent each of them from leaving."""
+        return self._call(lambda: self._admin.PreviewOffboarding, request, timeout=deadlines.slow_call_s)
+
+    def offboard_users(self, request: admin_pb2.OffboardUsersRequest) -> admin_pb2.OffboardUsersResponse:
+        """Let members leave. It is safe to repeat the same request."""
+        return self._call(lambda: self._admin.OffboardUsers, request, timeout=deadlines.slow_call_s)
+
     def list_mandates(self, user: str) -> Iterator[Mandate]:
         """Yield the mandates that a user has granted or received, newest first."""
         request = admin_pb2.ListUserMandatesRequest(user=user, page_size=_MANDATES_PAGE)

@@ -34,7 +34,7 @@ _REPAIRS = {
         "Once you have verified who is asking, run `cluster user invite NAME`",
     ),
     Repair.LEAVER_PAID: (
-        "These leavers were recorded as paid later, and are listed under Leavers to pay again",
+        "These leavers were recorded as paid later, and their payouts are owed again",
         "Do not pay them twice: check the real bank account and the cash, and record each real payment again",
     ),
     Repair.PASSKEY: ("These users lose a later passkey", "They can log in with an older one, and add it again"),

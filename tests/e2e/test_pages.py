@@ -2203,19 +2203,22 @@ def test_the_amount_to_pay_a_leaving_member_appears_only_once_it_is_withdrawn(cl
     with cluster.gateway.losing_responses("admin.OffboardUser"):
         assert form.submit().status == 503
     assert form.submit().status == 200
-    [instruction] = dave.get(url).texts("#task .notice.green")
-    assert ("₹101.23" in instruction, balance(cluster, f"{newcomer}@ICICI")) == (True, 0)
+    [payout] = dave.get(url).texts("#payouts li")
+    assert ("₹101.23" in payout, balance(cluster, f"{newcomer}@ICICI")) == (True, 0)
 
 
-def test_staff_see_whom_they_owe_until_they_record_the_payment(cluster, visit, newcomer):
-    dave, url, known = visit("dave"), f"/users/{newcomer}", ("Lena Leaver", "lena@campus.example")
-    user_form(dave, newcomer, "display-name").submit(display_name=known[0], contact=known[1])
-    dave.get(f"{url}/leave").form(reason="graduated").submit()
-    [row] = [row for row in dave.get("/users").follow("[href*=owed]").texts("tbody tr") if newcomer in row]
-    assert all(text in row for text in (*known, "₹100.00"))
-    dave.get(url).follow("#owed .button").form(reason="paid", operator_password="dave123").submit()
-    assert newcomer not in dave.get("/users?owed=1").text
-    assert not any(text in dave.get(url).text for text in known)
+def test_the_members_of_a_pasted_list_leave_except_those_who_cannot(cluster, visit, newcomer):
+    dave, iban = visit("dave"), "DE89370400440532013000"
+    form = dave.get("/users").follow("[href*=_leave]").form()
+    assert form.submit(text=f"{newcomer}\n{newcomer}").status == 400
+    quoted = HOSTILE.replace('"', '""')
+    preview = form.submit(text=f'{newcomer},{iban},Lena Leaver\nolga\n"{quoted}"')
+    assert len(preview.texts("#blocked tbody tr")) == 2
+    [row] = preview.texts("form tbody tr")
+    assert all(text in row for text in (newcomer, iban, "₹100.00"))
+    assert preview.form(reason="graduated").submit(operator_password="wrong").status == 403
+    assert preview.form(reason="graduated").submit(operator_password="dave123").select(".receipt .green")
+    assert (find_user(cluster, newcomer).owed_minor, balance(cluster, f"{newcomer}@ICICI")) == (10_000, 0)
 
 
 @pytest.mark.parametrize(

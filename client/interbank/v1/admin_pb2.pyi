@@ -271,8 +271,8 @@ class User(google.protobuf.message.Message):
     is_contact_erased: builtins.bool
     """True if `contact` is empty because it or the display name was erased. An import must then not set it again."""
     owed_minor: builtins.int
-    """The money that `OffboardUser` has withdrawn, and that no operator has recorded as paid yet, in minor units. A
-    cashier's float is not owed.
+    """The sum of the user's payouts that are owed, in minor units. That is the money that `OffboardUser` has
+    withdrawn, and that is neither in a payout run nor paid by hand. A cashier's float is not owed.
     """
     @property
     def limits(self) -> Global___UserLimits:
@@ -1071,8 +1071,8 @@ class ChangeUserRequest(google.protobuf.message.Message):
     is not set, the contact is unchanged, unless the request erases the display name, which erases both.
     """
     paid_minor: builtins.int
-    """If set, records that the user has been paid this amount outside the cluster, in minor units. The call fails
-    with `FAILED_PRECONDITION` unless the amount equals `User.owed_minor`.
+    """If set, marks the user's owed payouts as paid by hand, as `ResolvePayouts` does. The call fails with
+    `FAILED_PRECONDITION` unless the amount, in minor units, equals `User.owed_minor`.
     """
     @property
     def limits(self) -> Global___UserLimits:
@@ -1298,6 +1298,9 @@ class OffboardUserRequest(google.protobuf.message.Message):
     ACTOR_FIELD_NUMBER: builtins.int
     REASON_FIELD_NUMBER: builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
+    IBAN_FIELD_NUMBER: builtins.int
+    HOLDER_FIELD_NUMBER: builtins.int
+    OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the customer who leaves. Required."""
     actor: builtins.str
@@ -1308,6 +1311,12 @@ class OffboardUserRequest(google.protobuf.message.Message):
     """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
     idempotency_key: builtins.str
     """An idempotency key of up to 64 printable ASCII characters (see `AdminService`). Use a random value. Required."""
+    iban: builtins.str
+    """The IBAN to which the balances are paid out. If it is empty, the user's own payout destination is used."""
+    holder: builtins.str
+    """The name of the holder of `iban`. Required with `iban`."""
+    operator_password: builtins.str
+    """With `iban`, the password of the operator who makes this change (see `AddUserRequest`)."""
     @property
     def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___OffboardUserRequest.Balance]:
         """The balance of each account that is not closed yet."""
@@ -1320,10 +1329,192 @@ class OffboardUserRequest(google.protobuf.message.Message):
         actor: builtins.str = ...,
         reason: builtins.str = ...,
         idempotency_key: builtins.str = ...,
+        iban: builtins.str = ...,
+        holder: builtins.str = ...,
+        operator_password: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "balances", b"balances", "idempotency_key", b"idempotency_key", "name", b"name", "reason", b"reason"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "balances", b"balances", "holder", b"holder", "iban", b"iban", "idempotency_key", b"idempotency_key", "name", b"name", "operator_password", b"operator_password", "reason", b"reason"]) -> None: ...
 
 Global___OffboardUserRequest: typing_extensions.TypeAlias = OffboardUserRequest
+
+@typing.final
+class Leaver(google.protobuf.message.Message):
+    """A member who leaves."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    BALANCES_FIELD_NUMBER: builtins.int
+    IBAN_FIELD_NUMBER: builtins.int
+    HOLDER_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """The member's user name. Required."""
+    iban: builtins.str
+    """The IBAN to which the balances are paid out. If it is empty, the member's own payout destination is used."""
+    holder: builtins.str
+    """The name of the holder of `iban`. Required with `iban`."""
+    @property
+    def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___OffboardUserRequest.Balance]:
+        """The balance of each account that is not closed yet."""
+
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        balances: collections.abc.Iterable[Global___OffboardUserRequest.Balance] | None = ...,
+        iban: builtins.str = ...,
+        holder: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["balances", b"balances", "holder", b"holder", "iban", b"iban", "name", b"name"]) -> None: ...
+
+Global___Leaver: typing_extensions.TypeAlias = Leaver
+
+@typing.final
+class PreviewOffboardingRequest(google.protobuf.message.Message):
+    """The request message of `PreviewOffboarding`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    LEAVERS_FIELD_NUMBER: builtins.int
+    @property
+    def leavers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Leaver]:
+        """The members, each of whom may appear once. Their `balances` are ignored."""
+
+    def __init__(
+        self,
+        *,
+        leavers: collections.abc.Iterable[Global___Leaver] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["leavers", b"leavers"]) -> None: ...
+
+Global___PreviewOffboardingRequest: typing_extensions.TypeAlias = PreviewOffboardingRequest
+
+@typing.final
+class PreviewOffboardingResponse(google.protobuf.message.Message):
+    """The response message of `PreviewOffboarding`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class Row(google.protobuf.message.Message):
+        """What would happen to one member."""
+
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        LEAVER_FIELD_NUMBER: builtins.int
+        DISPLAY_NAME_FIELD_NUMBER: builtins.int
+        DESTINATION_FIELD_NUMBER: builtins.int
+        OBSTACLE_FIELD_NUMBER: builtins.int
+        display_name: builtins.str
+        """The member's display name, if she has one."""
+        destination: builtins.str
+        """Where the money would be paid, in words."""
+        obstacle: builtins.str
+        """Why the member cannot leave, in words. It is empty if she can."""
+        @property
+        def leaver(self) -> Global___Leaver:
+            """The member with her current balances, as `OffboardUsers` takes her."""
+
+        def __init__(
+            self,
+            *,
+            leaver: Global___Leaver | None = ...,
+            display_name: builtins.str = ...,
+            destination: builtins.str = ...,
+            obstacle: builtins.str = ...,
+        ) -> None: ...
+        def HasField(self, field_name: typing.Literal["leaver", b"leaver"]) -> builtins.bool: ...
+        def ClearField(self, field_name: typing.Literal["destination", b"destination", "display_name", b"display_name", "leaver", b"leaver", "obstacle", b"obstacle"]) -> None: ...
+
+    ROWS_FIELD_NUMBER: builtins.int
+    @property
+    def rows(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___PreviewOffboardingResponse.Row]:
+        """One row for each member, in the order of the request."""
+
+    def __init__(
+        self,
+        *,
+        rows: collections.abc.Iterable[Global___PreviewOffboardingResponse.Row] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["rows", b"rows"]) -> None: ...
+
+Global___PreviewOffboardingResponse: typing_extensions.TypeAlias = PreviewOffboardingResponse
+
+@typing.final
+class OffboardUsersRequest(google.protobuf.message.Message):
+    """The request message of `OffboardUsers`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    LEAVERS_FIELD_NUMBER: builtins.int
+    ACTOR_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
+    OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
+    actor: builtins.str
+    """The user name of the person who makes this change (see `OffboardUserRequest`)."""
+    reason: builtins.str
+    """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
+    idempotency_key: builtins.str
+    """An idempotency key of up to 64 printable ASCII characters (see `AdminService`). Use a random value. Required."""
+    operator_password: builtins.str
+    """If a member has an `iban`, the password of the operator who makes this change (see `AddUserRequest`)."""
+    @property
+    def leavers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Leaver]:
+        """The members who leave, each of whom may appear once. Required."""
+
+    def __init__(
+        self,
+        *,
+        leavers: collections.abc.Iterable[Global___Leaver] | None = ...,
+        actor: builtins.str = ...,
+        reason: builtins.str = ...,
+        idempotency_key: builtins.str = ...,
+        operator_password: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "idempotency_key", b"idempotency_key", "leavers", b"leavers", "operator_password", b"operator_password", "reason", b"reason"]) -> None: ...
+
+Global___OffboardUsersRequest: typing_extensions.TypeAlias = OffboardUsersRequest
+
+@typing.final
+class OffboardUsersResponse(google.protobuf.message.Message):
+    """The response message of `OffboardUsers`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class LeftOut(google.protobuf.message.Message):
+        """A member who has not left."""
+
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        NAME_FIELD_NUMBER: builtins.int
+        OBSTACLE_FIELD_NUMBER: builtins.int
+        name: builtins.str
+        """The member's user name."""
+        obstacle: builtins.str
+        """Why the member has not left, in words."""
+        def __init__(
+            self,
+            *,
+            name: builtins.str = ...,
+            obstacle: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["name", b"name", "obstacle", b"obstacle"]) -> None: ...
+
+    LEFT_OUT_FIELD_NUMBER: builtins.int
+    @property
+    def left_out(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___OffboardUsersResponse.LeftOut]:
+        """The members who have not left, in the order of the request. All others have left."""
+
+    def __init__(
+        self,
+        *,
+        left_out: collections.abc.Iterable[Global___OffboardUsersResponse.LeftOut] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["left_out", b"left_out"]) -> None: ...
+
+Global___OffboardUsersResponse: typing_extensions.TypeAlias = OffboardUsersResponse
 
 @typing.final
 class OffboardUserResponse(google.protobuf.message.Message):

@@ -92,6 +92,16 @@ class AdminServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_admin__pb2.OffboardUserRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_admin__pb2.OffboardUserResponse.FromString,
                 _registered_method=True)
+        self.PreviewOffboarding = channel.unary_unary(
+                '/interbank.v1.AdminService/PreviewOffboarding',
+                request_serializer=interbank_dot_v1_dot_admin__pb2.PreviewOffboardingRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_admin__pb2.PreviewOffboardingResponse.FromString,
+                _registered_method=True)
+        self.OffboardUsers = channel.unary_unary(
+                '/interbank.v1.AdminService/OffboardUsers',
+                request_serializer=interbank_dot_v1_dot_admin__pb2.OffboardUsersRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_admin__pb2.OffboardUsersResponse.FromString,
+                _registered_method=True)
         self.ListUserMandates = channel.unary_unary(
                 '/interbank.v1.AdminService/ListUserMandates',
                 request_serializer=interbank_dot_v1_dot_admin__pb2.ListUserMandatesRequest.SerializeToString,
@@ -238,9 +248,9 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def OffboardUser(self, request, context):
-        """Lets a customer leave. It disables the user, withdraws the balances, and closes the accounts. The operator
-        then pays `User.owed_minor` outside the cluster, and calls `ChangeUser` with `paid_minor` and an empty
-        `display_name`. If nothing is owed, this call erases the display name and the contact itself.
+        """Lets a customer leave. It disables the user, withdraws the balances, and closes the accounts. Each withdrawal
+        becomes a payout that is owed, and that the next run for members pays (see `PayoutService`). The display name
+        and the contact are erased 30 days after that, or by this call if the user has no payout.
 
         Errors:
 
@@ -251,6 +261,28 @@ class AdminServiceServicer(object):
         - `ABORTED`: an account changed during the call. `User.task` shows what has been withdrawn. Send a new request
         with the current balances.
         - `UNAVAILABLE`: a bank is unavailable. Repeat the request.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PreviewOffboarding(self, request, context):
+        """Returns the balances of up to 1,000 members, and what would prevent each of them from leaving.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def OffboardUsers(self, request, context):
+        """Lets up to 1,000 members leave, each as in `OffboardUser`. A member who cannot leave, for example because her
+        balance has changed, is listed in the response, and does not stop the others.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: a field is invalid, so nothing was changed.
+        - `FAILED_PRECONDITION`: nothing was changed, because the list names staff, a stall, a cashier or an unknown
+        user, or because the change is waiting for a second operator (see `ProposalService`).
+        - `UNAVAILABLE`: a bank is unavailable. Repeat the request, which skips what has been done.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -331,6 +363,16 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.OffboardUser,
                     request_deserializer=interbank_dot_v1_dot_admin__pb2.OffboardUserRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_admin__pb2.OffboardUserResponse.SerializeToString,
+            ),
+            'PreviewOffboarding': grpc.unary_unary_rpc_method_handler(
+                    servicer.PreviewOffboarding,
+                    request_deserializer=interbank_dot_v1_dot_admin__pb2.PreviewOffboardingRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_admin__pb2.PreviewOffboardingResponse.SerializeToString,
+            ),
+            'OffboardUsers': grpc.unary_unary_rpc_method_handler(
+                    servicer.OffboardUsers,
+                    request_deserializer=interbank_dot_v1_dot_admin__pb2.OffboardUsersRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_admin__pb2.OffboardUsersResponse.SerializeToString,
             ),
             'ListUserMandates': grpc.unary_unary_rpc_method_handler(
                     servicer.ListUserMandates,
@@ -587,6 +629,60 @@ class AdminService(object):
             '/interbank.v1.AdminService/OffboardUser',
             interbank_dot_v1_dot_admin__pb2.OffboardUserRequest.SerializeToString,
             interbank_dot_v1_dot_admin__pb2.OffboardUserResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PreviewOffboarding(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.AdminService/PreviewOffboarding',
+            interbank_dot_v1_dot_admin__pb2.PreviewOffboardingRequest.SerializeToString,
+            interbank_dot_v1_dot_admin__pb2.PreviewOffboardingResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def OffboardUsers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.AdminService/OffboardUsers',
+            interbank_dot_v1_dot_admin__pb2.OffboardUsersRequest.SerializeToString,
+            interbank_dot_v1_dot_admin__pb2.OffboardUsersResponse.FromString,
             options,
             channel_credentials,
             insecure,

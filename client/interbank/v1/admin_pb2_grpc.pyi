@@ -153,6 +153,38 @@ _AdminServiceOffboardUserType = typing_extensions.TypeVar(
     ],
 )
 
+_AdminServicePreviewOffboardingType = typing_extensions.TypeVar(
+    '_AdminServicePreviewOffboardingType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.PreviewOffboardingRequest,
+        interbank.v1.admin_pb2.PreviewOffboardingResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.PreviewOffboardingRequest,
+        interbank.v1.admin_pb2.PreviewOffboardingResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.PreviewOffboardingRequest,
+        interbank.v1.admin_pb2.PreviewOffboardingResponse,
+    ],
+)
+
+_AdminServiceOffboardUsersType = typing_extensions.TypeVar(
+    '_AdminServiceOffboardUsersType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.OffboardUsersRequest,
+        interbank.v1.admin_pb2.OffboardUsersResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.OffboardUsersRequest,
+        interbank.v1.admin_pb2.OffboardUsersResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.OffboardUsersRequest,
+        interbank.v1.admin_pb2.OffboardUsersResponse,
+    ],
+)
+
 _AdminServiceListUserMandatesType = typing_extensions.TypeVar(
     '_AdminServiceListUserMandatesType',
     grpc.UnaryUnaryMultiCallable[
@@ -217,7 +249,7 @@ _AdminServiceMatchUsersType = typing_extensions.TypeVar(
     ],
 )
 
-class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminServiceApplyBanksType, _AdminServiceRetireBankType, _AdminServiceCheckProviderType, _AdminServiceAddUserType, _AdminServiceChangeUserType, _AdminServiceSecureUserType, _AdminServiceOffboardUserType, _AdminServiceListUserMandatesType, _AdminServiceRevokeUserMandateType, _AdminServiceListUsersType, _AdminServiceMatchUsersType]):
+class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminServiceApplyBanksType, _AdminServiceRetireBankType, _AdminServiceCheckProviderType, _AdminServiceAddUserType, _AdminServiceChangeUserType, _AdminServiceSecureUserType, _AdminServiceOffboardUserType, _AdminServicePreviewOffboardingType, _AdminServiceOffboardUsersType, _AdminServiceListUserMandatesType, _AdminServiceRevokeUserMandateType, _AdminServiceListUsersType, _AdminServiceMatchUsersType]):
     """Lets operators apply the cluster's configuration and manage individual users. The gateway serves it.
 
     When a call returns, its change is durable and in effect on all replicas. The change and the person who made it
@@ -273,6 +305,14 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
             interbank.v1.admin_pb2.OffboardUserResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.PreviewOffboardingRequest,
+            interbank.v1.admin_pb2.PreviewOffboardingResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.OffboardUsersRequest,
+            interbank.v1.admin_pb2.OffboardUsersResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
             interbank.v1.admin_pb2.ListUserMandatesRequest,
             interbank.v1.admin_pb2.ListUserMandatesResponse,
         ],
@@ -323,6 +363,14 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.admin_pb2.OffboardUserRequest,
             interbank.v1.admin_pb2.OffboardUserResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.PreviewOffboardingRequest,
+            interbank.v1.admin_pb2.PreviewOffboardingResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.OffboardUsersRequest,
+            interbank.v1.admin_pb2.OffboardUsersResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.admin_pb2.ListUserMandatesRequest,
@@ -424,9 +472,9 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
     """
 
     OffboardUser: _AdminServiceOffboardUserType
-    """Lets a customer leave. It disables the user, withdraws the balances, and closes the accounts. The operator
-    then pays `User.owed_minor` outside the cluster, and calls `ChangeUser` with `paid_minor` and an empty
-    `display_name`. If nothing is owed, this call erases the display name and the contact itself.
+    """Lets a customer leave. It disables the user, withdraws the balances, and closes the accounts. Each withdrawal
+    becomes a payout that is owed, and that the next run for members pays (see `PayoutService`). The display name
+    and the contact are erased 30 days after that, or by this call if the user has no payout.
 
     Errors:
 
@@ -437,6 +485,21 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
     - `ABORTED`: an account changed during the call. `User.task` shows what has been withdrawn. Send a new request
       with the current balances.
     - `UNAVAILABLE`: a bank is unavailable. Repeat the request.
+    """
+
+    PreviewOffboarding: _AdminServicePreviewOffboardingType
+    """Returns the balances of up to 1,000 members, and what would prevent each of them from leaving."""
+
+    OffboardUsers: _AdminServiceOffboardUsersType
+    """Lets up to 1,000 members leave, each as in `OffboardUser`. A member who cannot leave, for example because her
+    balance has changed, is listed in the response, and does not stop the others.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a field is invalid, so nothing was changed.
+    - `FAILED_PRECONDITION`: nothing was changed, because the list names staff, a stall, a cashier or an unknown
+      user, or because the change is waiting for a second operator (see `ProposalService`).
+    - `UNAVAILABLE`: a bank is unavailable. Repeat the request, which skips what has been done.
     """
 
     ListUserMandates: _AdminServiceListUserMandatesType
@@ -492,6 +555,14 @@ AdminServiceAsyncStub: typing_extensions.TypeAlias = AdminServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.admin_pb2.OffboardUserRequest,
         interbank.v1.admin_pb2.OffboardUserResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.PreviewOffboardingRequest,
+        interbank.v1.admin_pb2.PreviewOffboardingResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.OffboardUsersRequest,
+        interbank.v1.admin_pb2.OffboardUsersResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.admin_pb2.ListUserMandatesRequest,
@@ -654,9 +725,9 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.admin_pb2.OffboardUserRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.admin_pb2.OffboardUserResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.OffboardUserResponse]]:
-        """Lets a customer leave. It disables the user, withdraws the balances, and closes the accounts. The operator
-        then pays `User.owed_minor` outside the cluster, and calls `ChangeUser` with `paid_minor` and an empty
-        `display_name`. If nothing is owed, this call erases the display name and the contact itself.
+        """Lets a customer leave. It disables the user, withdraws the balances, and closes the accounts. Each withdrawal
+        becomes a payout that is owed, and that the next run for members pays (see `PayoutService`). The display name
+        and the contact are erased 30 days after that, or by this call if the user has no payout.
 
         Errors:
 
@@ -667,6 +738,31 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
         - `ABORTED`: an account changed during the call. `User.task` shows what has been withdrawn. Send a new request
           with the current balances.
         - `UNAVAILABLE`: a bank is unavailable. Repeat the request.
+        """
+
+    @abc.abstractmethod
+    def PreviewOffboarding(
+        self,
+        request: interbank.v1.admin_pb2.PreviewOffboardingRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.admin_pb2.PreviewOffboardingResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.PreviewOffboardingResponse]]:
+        """Returns the balances of up to 1,000 members, and what would prevent each of them from leaving."""
+
+    @abc.abstractmethod
+    def OffboardUsers(
+        self,
+        request: interbank.v1.admin_pb2.OffboardUsersRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.admin_pb2.OffboardUsersResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.OffboardUsersResponse]]:
+        """Lets up to 1,000 members leave, each as in `OffboardUser`. A member who cannot leave, for example because her
+        balance has changed, is listed in the response, and does not stop the others.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: a field is invalid, so nothing was changed.
+        - `FAILED_PRECONDITION`: nothing was changed, because the list names staff, a stall, a cashier or an unknown
+          user, or because the change is waiting for a second operator (see `ProposalService`).
+        - `UNAVAILABLE`: a bank is unavailable. Repeat the request, which skips what has been done.
         """
 
     @abc.abstractmethod

@@ -191,9 +191,9 @@ class User(Record, frozen=True):
     activation: Activation | None = None
     """The user's unused activation link, which may have expired."""
     unpaid_withdrawals: tuple[str, ...] = ()
-    """The row IDs with which the user's departure withdraws the balances, until staff have paid out that money.
+    """The row IDs of the withdrawals for which release 3.1 had not paid a leaver. Nothing changes them any more.
 
-    They are stored before the withdrawals are ordered, so only those that have committed are owed.
+    Each one that has committed becomes a payout, which alone says whether it is still owed.
     """
 
     @property
@@ -618,8 +618,6 @@ def describe_change(old: User | None, new: User) -> str:
     notes = [] if new.activation in (None, old.activation) else ["activation link created"]
     if _is_promotion(old.role, new.role) and not (notes or new.password_digest or new.identity):
         notes = [f"credentials removed by the promotion (run `cluster user invite {new.name}`)"]
-    if old.unpaid_withdrawals and not new.unpaid_withdrawals:
-        notes.append("no longer owed a final balance")
     return ", ".join([*status, *(f"{name} changed" for name in changed), *keys, *notes])
 
 

@@ -57,19 +57,25 @@ async def _describe(registry: RegistryReader, users: Collection[User]) -> dict[s
 
 
 async def find_users(
-    engine: PaymentEngine, text: str, after: str, until: str, size: int, *, only_unpaid: bool = False
+    engine: PaymentEngine,
+    text: str,
+    after: str,
+    until: str,
+    size: int,
+    *,
+    only: Callable[[User], bool] | None = None,
 ) -> tuple[list[User], str]:
     """Return up to ``size`` users in (after, until] who match ``text``, and the next page's ``after`` or "".
 
-    An empty text matches everybody. A search that runs out of time returns a short page. With ``only_unpaid``,
-    only the users who have `User.unpaid_withdrawals` match.
+    An empty text matches everybody. A search that runs out of time returns a short page. A user must
+    also pass the test ``only``, if there is one.
     """
     search = NameSearch(text)
 
     def matches(user: User, person: Person) -> bool:
-        return bool(user.unpaid_withdrawals or not only_unpaid) and (not text or search.matches(*person))
+        return (not only or only(user)) and (not text or search.matches(*person))
 
-    condition = matches if text or only_unpaid else None
+    condition = matches if text or only else None
     return await scan_users(engine, condition, size, deadlines.call_s / 2, (after, until))
 
 

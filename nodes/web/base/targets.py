@@ -53,6 +53,7 @@ PAGES = (
     "/top-ups",
     "/top-ups/{}",
     "/users",
+    "/users/_leave/list",
     "/users/_new/merchant",
     "/users/{}",
     "/users/{}/leave",

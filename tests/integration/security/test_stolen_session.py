@@ -87,6 +87,7 @@ OPERATOR_CHANGES = {
     "AdminService/AddUser": [
         {"name": "mallory", "role": role, "invite": True, **_WHY} for role in (Role.CUSTOMER, Role.OPERATOR)
     ],
+    "AdminService/OffboardUsers": [{"leavers": [{"name": "bob"}], "reason": "why", "idempotency_key": "all"}],
     "AdminService/OffboardUser": [{"name": "bob", "reason": "why", "idempotency_key": "leave"}],
     "AdminService/ChangeUser": [
         {"name": "bob", **_WHY, **change}

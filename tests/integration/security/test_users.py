@@ -23,12 +23,14 @@ REQUESTS = {
     "ListUsers": pb.ListUsersRequest(),
     "SecureUser": pb.SecureUserRequest(name="bob", **WHY),
     "OffboardUser": pb.OffboardUserRequest(name="bob", idempotency_key="1", **WHY),
+    "OffboardUsers": pb.OffboardUsersRequest(leavers=[{"name": "bob"}], idempotency_key="2", **WHY),
+    "PreviewOffboarding": pb.PreviewOffboardingRequest(leavers=[{"name": "bob"}]),
     "ListUserMandates": pb.ListUserMandatesRequest(user="bob"),
     "RevokeUserMandate": pb.RevokeUserMandateRequest(user="bob", **WHY),
 }
 ALLOWED = {
     ("console", "dave"): REQUESTS.keys() - {"ApplyUsers", "ApplyBanks", "RetireBank", "CheckProvider"},
-    ("console", "eve"): {"ListUsers", "ListUserMandates"},
+    ("console", "eve"): {"ListUsers", "ListUserMandates", "PreviewOffboarding"},
 }
 
 

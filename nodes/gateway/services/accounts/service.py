@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from interbank.names import USER_NAME_RULE, fold_bank, fold_user, is_user_name, split_account
 from interbank.v1 import account_pb2 as pb
 from interbank.v1 import account_pb2_grpc, payment_pb2
-from nodes.common.clock import clock
+from nodes.core.closed_loop.payout_retention import need_their_owner
 from nodes.core.coordinator import BankUnknown, Decided
 from nodes.core.follow_ons import void_of
 from nodes.core.kinds import RESERVATIONS
@@ -25,11 +25,11 @@ from nodes.gateway.services.payments.operator_orders import parse_change, parse_
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
 from nodes.gateway.services.payments.views import encode_payments
 from nodes.gateway.services.proposals.action import runs
-from nodes.gateway.services.users.task_progress import load_owed_minor
+from nodes.gateway.services.users.claims import record_claims
+from nodes.gateway.services.users.offboarding import erase_people
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import invalid_fields
 from nodes.rpc.scans import start_scan
-from nodes.storage.registry_change import erase_display_names
 
 _PAGE_SIZE_MAX = 1000
 
@@ -54,9 +54,16 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
         return pb.ChangeAccountResponse(payment=decided, replayed=answer.replayed)
 
     async def _erase_name_after(self, closure: Transaction) -> None:
-        """Erase the owner's display name and contact, unless another account may be open or money is owed."""
+        """Erase the owner's name, contact and IBAN, unless another account may be open or a payout needs them."""
         user = closure.payer
-        if not await self._engine.query(lambda state: state.store.registry.load_display_rows([user])):
+
+        async def has_data(state: GatewayState) -> bool:
+            store = state.store
+            return bool(
+                await store.registry.load_display_rows([user]) or await store.tables.payouts.load_destination(user)
+            )
+
+        if not await self._engine.query(has_data):
             return
         page = await self._examine_accounts(pb.ListAccountsRequest(user=user))
         remaining = {f"{user}@{bank}" for bank in page.unavailable_banks}
@@ -65,9 +72,9 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
         )
 
         async def erase(state: GatewayState) -> None:
-            owner = (await state.store.registry.load_users([user])).get(user)
-            if not (owner and await load_owed_minor(owner, state)):
-                await erase_display_names(state.store, [user], clock.now_us())
+            payouts = await record_claims(state, (await state.store.registry.load_users([user])).values())
+            if not need_their_owner(payouts.get(user, ())):
+                await erase_people(state, [user])
 
         if remaining <= {f"{user}@{closure.payer_bank}"}:
             await self._engine.query(erase)

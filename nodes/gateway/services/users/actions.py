@@ -1,5 +1,6 @@
 """The operator's actions on a user (`nodes.gateway.services.proposals.action`)."""
 
+from collections import Counter
 from collections.abc import Iterator
 from functools import partial
 from operator import attrgetter
@@ -23,14 +24,22 @@ from nodes.gateway.services.cash.drawers import list_drawers
 from nodes.gateway.services.checkout.mandates import find_grant
 from nodes.gateway.services.credentials.revocations import lock_user
 from nodes.gateway.services.payments.request_codec import parse_mandate_id
-from nodes.gateway.services.proposals.action import Action, Description, Detail, PersonalDetail, Scope, warn
-from nodes.gateway.services.users import codec
+from nodes.gateway.services.proposals.action import (
+    DONE,
+    Action,
+    Description,
+    Detail,
+    Outcome,
+    PersonalDetail,
+    Scope,
+    warn,
+)
+from nodes.gateway.services.users import claims, codec, leavers
+from nodes.gateway.services.users.offboarding import parse_destination
 from nodes.gateway.services.users.task_progress import (
     check_balances,
     list_task_steps,
-    load_owed_minor,
     load_subject,
-    require_owed,
     require_own_login,
 )
 from nodes.presentation import cautions
@@ -39,6 +48,7 @@ from nodes.rpc.errors import FailedPrecondition, NotFound
 
 _Granting = pb.AddUserRequest | pb.ChangeUserRequest
 _Inviting = _Granting | pb.SecureUserRequest
+_Leaving = pb.OffboardUserRequest | pb.OffboardUsersRequest
 
 _PROTECTIVE_FIELDS = frozenset({"name", "actor", "reason", "idempotency_key", "end_sessions"})
 """A `ChangeUserRequest` that has only these, or also disables the user, gives nobody any access."""
@@ -58,6 +68,11 @@ _ERASURE = (
     "The user's password and passkeys are erased, the user's API keys, webhook endpoints and granted mandates"
     " are revoked, and the user's open payment requests are cancelled. This cannot be undone."
 )
+_DEPARTURE = (
+    "The accounts are closed, and the login is disabled. This cannot be undone. The next payout run for members"
+    " pays the money, and the name is erased 30 days after that."
+)
+_LEFT_OUT_SHOWN = 20
 _ROLES = {
     Role.CUSTOMER: "customer, who pays from their own accounts",
     Role.OPERATOR: "operator, who can change users and accounts",
@@ -93,7 +108,14 @@ async def _is_repeat(request: KeyedRequest, scope: Scope) -> bool:
     return bool((await scope.engine.query(partial(check_key, request))).earlier)
 
 
-async def _authenticate_afresh(request: _Inviting, password: str, scope: Scope) -> None:
+async def _have_all_left(request: pb.OffboardUsersRequest, scope: Scope) -> bool:
+    for own in leavers.split(request):
+        if not await _is_repeat(own, scope):
+            return False
+    return True
+
+
+async def _authenticate_afresh(request: _Inviting | _Leaving, password: str, scope: Scope) -> None:
     caller, host = scope.call.authenticated_caller, peer_host(scope.call.context)
     await scope.access.step_up.authenticate_afresh(caller, request, password, host)
 
@@ -122,6 +144,16 @@ async def _admit_securing(request: pb.SecureUserRequest, scope: Scope) -> None:
     password = request.operator_password
     request.ClearField("operator_password")
     if request.invite and not scope.access.step_up.is_passkey_fresh(scope.call.authenticated_caller):
+        await _authenticate_afresh(request, password, scope)
+
+
+async def _admit_leaving(request: _Leaving, scope: Scope) -> None:
+    """Like `_admit_securing`, for a request that sets an IBAN."""
+    password = request.operator_password
+    request.ClearField("operator_password")
+    listed = request.leavers if isinstance(request, pb.OffboardUsersRequest) else [request]
+    has_passkey = scope.access.step_up.is_passkey_fresh(scope.call.authenticated_caller)
+    if any(leaver.iban for leaver in listed) and not has_passkey:
         await _authenticate_afresh(request, password, scope)
 
 
@@ -257,10 +289,11 @@ async def _describe_payout(
 ) -> list[Detail]:
     """Describe the record of a leaver's payment, or warn of a change to the name of an unpaid leaver."""
     if request.paid_minor:
-        await engine.query(partial(require_owed, user, request.paid_minor))
+        await engine.query(partial(claims.require_owed, user, request.paid_minor))
         paid = format_money(request.paid_minor, currency)
         return [("Final payout", f"The user is no longer owed {paid}. Check that it has really been paid.")]
-    if request.HasField("display_name") and (owed_minor := await engine.query(partial(load_owed_minor, user))):
+    payouts = await engine.query(lambda state: claims.load_payouts(state.store, [user]))
+    if request.HasField("display_name") and (owed_minor := claims.sum_owed(payouts[user.name])):
         return [("Still owed", f"The user has not been paid {format_money(owed_minor, currency)} yet.")]
     return []
 
@@ -367,10 +400,8 @@ async def _describe_offboarding(request: pb.OffboardUserRequest, scope: Scope) -
     await check_balances(request, scope.engine)
     user, use = await scope.engine.query(partial(load_subject, request))
     was_begun = bool(user.fingerprint and user.fingerprint.task is Task.OFFBOARD and not use.begun)
-    effect = (
-        "The accounts are closed, and the user can no longer log in. This cannot be undone. The name is erased"
-        " once the user is owed nothing. If a balance changes before you accept, nothing happens."
-    )
+    parse_destination(request, scope.access)
+    [destination] = await scope.engine.query(partial(leavers.describe_destinations, [request]))
     details = [
         ("User", name),
         *await scope.engine.query(partial(_describe_member, name)),
@@ -378,10 +409,10 @@ async def _describe_offboarding(request: pb.OffboardUserRequest, scope: Scope) -
             ("Withdrawal", f"{format_money(minor, currency)} from {name}@{bank}")
             for bank, minor in amounts.items()
         ),
-        ("Effect", effect),
-        (cautions.ADVICE_LABEL, cautions.DO_NOT_PAY_YET),
+        *([] if claims.is_cashier(user) else [PersonalDetail(("Paid to", destination))]),
+        ("Effect", f"{_DEPARTURE} If a balance changes before you accept, nothing happens."),
         ("Reason", parse_reason(request.reason)),
-        *warn(cautions.EARLIER_DEPARTURE if was_begun else ""),
+        *warn("An earlier departure may already have withdrawn money, which stays owed." if was_begun else ""),
     ]
     for drawer in () if use.begun else (await list_drawers(scope.engine, name)).drawers:
         if drawer.cash_minor:
@@ -389,6 +420,36 @@ async def _describe_offboarding(request: pb.OffboardUserRequest, scope: Scope) -
             details += warn(f"The drawer of {drawer.account} still shows {cash}. Record the last hand-in first.")
     total = format_money(sum(amounts.values()), currency)
     return Description(f"Let {name} leave, and withdraw {total}", details)
+
+
+async def _describe_departures(request: pb.OffboardUsersRequest, scope: Scope) -> Description:
+    requests = leavers.split(request)
+    await leavers.check_members(requests, scope.engine, scope.access)
+    total = format_money(_sum_balances(request), scope.access.currency)
+    ibans = Counter(payee[0] for own in requests if (payee := parse_destination(own, scope.access)))
+    details = [
+        ("Members", "The steps list every member with her balance and her IBAN."),
+        ("Effect", f"{_DEPARTURE} A member whose balance has changed, or whose account is blocked, is left out."),
+        ("Reason", parse_reason(request.reason)),
+    ]
+    if ibans:
+        details += warn(f"{request.actor} has entered {ibans.total():,} of the IBANs. Check where they come from.")
+    if shared := sum(count for count in ibans.values() if count > 1):
+        details += warn(f"{shared:,} members have the same IBAN as another member.")
+    count = f"{len(requests):,} {'member' if len(requests) == 1 else 'members'}"
+    return Description(f"Let {count} leave, and withdraw {total}", details)
+
+
+def _sum_balances(request: pb.OffboardUsersRequest) -> int:
+    return sum(balance.amount_minor for leaver in request.leavers for balance in leaver.balances)
+
+
+def _judge_departures(response: pb.OffboardUsersResponse) -> Outcome:
+    if not response.left_out:
+        return DONE
+    shown = "; ".join(f"{each.name} ({each.obstacle})" for each in response.left_out[:_LEFT_OUT_SHOWN])
+    more = "; and the others whose steps are not done" if len(response.left_out) > _LEFT_OUT_SHOWN else ""
+    return DONE[0], f"left out: {shown}{more}"
 
 
 async def _describe_mandate_revocation(request: pb.RevokeUserMandateRequest, scope: Scope) -> Description:
@@ -447,8 +508,20 @@ OFFBOARD_USER = Action(
     subject=_name_user,
     describe=_describe_offboarding,
     effect=lambda request: sum(balance.amount_minor for balance in request.balances),
+    admit=_admit_leaving,
     is_repeat=_is_repeat,
     list_steps=_list_steps,
+)
+OFFBOARD_USERS = Action(
+    pb.OffboardUsersRequest,
+    subject=lambda _: "a list of leavers",
+    describe=_describe_departures,
+    effect=lambda request: (len(request.leavers), _sum_balances(request)),
+    outdates_proposals=lambda _: False,
+    admit=_admit_leaving,
+    is_repeat=_have_all_left,
+    judge=_judge_departures,
+    list_steps=leavers.list_steps,
 )
 REVOKE_MANDATE = Action(
     pb.RevokeUserMandateRequest, lambda request: f"the mandate {request.mandate_id}", _describe_mandate_revocation

@@ -21,7 +21,7 @@ from interbank.v1 import admin_pb2 as pb
 from interbank.v1 import admin_pb2_grpc, checkout_pb2
 from interbank.v1.activation_pb2 import ActivationLink
 from nodes.common.clock import clock
-from nodes.core.closed_loop.payouts import DestinationSource
+from nodes.core.closed_loop.payouts import DestinationSource, PayoutState
 from nodes.core.models import BY_OPERATOR
 from nodes.core.roles import Role
 from nodes.core.users import registry as rules
@@ -60,20 +60,19 @@ from nodes.gateway.services.member_banks.codec import banks_from_proto, provider
 from nodes.gateway.services.member_banks.retirement import Retirement
 from nodes.gateway.services.payments.request_codec import parse_mandate_id
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
-from nodes.gateway.services.proposals.action import after_first_commit, runs
-from nodes.gateway.services.users import actions, codec
+from nodes.gateway.services.proposals.action import after_first_commit, current_approval, runs
+from nodes.gateway.services.users import actions, claims, codec, leavers
 from nodes.gateway.services.users.codec import USERS_PAGE
+from nodes.gateway.services.users.offboarding import Offboarder
 from nodes.gateway.services.users.task_progress import (
     describe_task,
-    load_owed_minor,
-    require_owed,
     require_own_login,
     require_resumable,
 )
 from nodes.gateway.services.users.tasks import UserTasks
 from nodes.gateway.services.users.users_file import plan_page
 from nodes.rpc.context import Caller, Context, current_caller, peer_host
-from nodes.rpc.errors import Aborted, FailedPrecondition
+from nodes.rpc.errors import Aborted, FailedPrecondition, NotFound
 from nodes.security.provider_check import REDIRECT_URIS_MAX, check_provider
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import delete_payouts
@@ -98,6 +97,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         self._engine = engine
         self._revoker = Revoker(engine, submitter)
         self._tasks = UserTasks(engine, access, submitter)
+        self._offboarder = Offboarder(engine, access, submitter)
         self._audit = audit
         self._access = access
         self._registry = access.registry
@@ -518,8 +518,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         if merchant or request.remove_merchant:
             fields["merchant"] = merchant
         subject = request.subject and codec.parse_subject(request.subject)
-        limits, display_name = codec.changed_limits(request), codec.parse_display_name(request.display_name)
-        contacts = {name: codec.parse_contact(request.contact)} if request.HasField("contact") else {}
+        limits, (names, contacts) = codec.changed_limits(request), _parse_erasable(request, name)
         if request.HasField("password_hash"):
             password_hashes[name] = codec.parse_password_hash(request.password_hash)
             fields["password_digest"] = rules.digest_password(request.password_hash)
@@ -534,7 +533,8 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             use, old = await check_key(request, state), await require_user(name, state)
             if use.earlier:
                 return *await self._repeat(old, request, use, caller, why, state), use
-            new = rules.set_role(await _record_payout(old, request.paid_minor, state), role or old.role)
+            paid = await claims.require_owed(old, request.paid_minor, state)
+            new = rules.set_role(old, role or old.role)
             new = await self._bind(new, subject, state) if request.HasField("subject") else new
             new = rules.check_user(
                 rules.add_accounts(rules.set_limits(_set_fields(new, fields), limits), accounts)
@@ -552,10 +552,12 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             new, link = (
                 invite(new, caller, keeps_mandates=request.keep_mandates) if request.invite else (new, None)
             )
-            names = {name: display_name} if request.HasField("display_name") else {}
             # A request that changes nothing still uses up its key.
             if new == old and not (
-                use.fingerprint or password_hashes or await changed_display_names(state.store, names, 0, contacts)
+                use.fingerprint
+                or paid
+                or password_hashes
+                or await changed_display_names(state.store, names, 0, contacts)
             ):
                 return old, None, use
             if caller.approver:  # The user may have become an operator since the proposal was checked.
@@ -564,6 +566,8 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                 self._require_staff_provider(old, new)
             self._access.authenticator.require_current(caller)
             new = replace(new, fingerprint=use.fingerprint)
+            # Before the key is used up, so that a crash cannot leave her owed after a confirmed repeat.
+            await claims.record_paid(paid, why[0], clock.now_us(), state)
             [new] = await self._registry.commit_users(
                 state, caller, why, [(old, new)], password_hashes, display_names=names, contacts=contacts
             )
@@ -630,9 +634,36 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         """Let a customer leave with the money in their accounts."""
         why = _parse_why(request)
         self._registry.require_open()
-        user = await self._tasks.offboard(request, why)
+        [error] = await self._offboarder.offboard([request], why)
+        if error:
+            raise error
+        user = await self._query(partial(require_user, parse_name(request.name)))
         [described] = await self._query(partial(self._describe, users=[user]))
         return pb.OffboardUserResponse(user=described)
+
+    async def PreviewOffboarding(
+        self, request: pb.PreviewOffboardingRequest, context: Context
+    ) -> pb.PreviewOffboardingResponse:
+        """Return the balances of some members, and what would prevent them from leaving."""
+        return pb.PreviewOffboardingResponse(
+            rows=await leavers.preview(request.leavers, self._engine, self._access)
+        )
+
+    @runs(actions.OFFBOARD_USERS)
+    async def OffboardUsers(self, request: pb.OffboardUsersRequest, context: Context) -> pb.OffboardUsersResponse:
+        """Let many members leave, and list those who cannot."""
+        why, requests = _parse_why(request), leavers.split(request)
+        self._registry.require_open()
+        if not current_approval.get():  # Otherwise a member who has been promoted since is merely left out.
+            await leavers.check_members(requests, self._engine, self._access)
+        response = pb.OffboardUsersResponse()
+        for own, error in zip(requests, await self._offboarder.offboard(requests, why), strict=True):
+            if isinstance(error, FailedPrecondition | Aborted | NotFound):
+                response.left_out.add(name=own.name, obstacle=error.brief_message)
+            elif error:
+                with after_first_commit():
+                    raise error
+        return response
 
     async def ListUserMandates(
         self, request: pb.ListUserMandatesRequest, context: Context
@@ -669,9 +700,8 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         # Just before the prefix itself, since the range excludes its start.
         before = f"{prefix[:-1]}{chr(ord(prefix[-1]) - 1)}{_LAST_NAME}" if prefix else ""
         between = max(before, request.page_token), prefix + _LAST_NAME
-        users, token = await find_users(
-            self._engine, request.search, *between, size, only_unpaid=request.only_owed
-        )
+        only = await self._query(_find_creditors) if request.only_owed else None
+        users, token = await find_users(self._engine, request.search, *between, size, only=only)
         described = await self._query(lambda state: self._describe(state, users))
         listed = [user for user in described if user.owed_minor or not request.only_owed]
         return pb.ListUsersResponse(users=listed, next_page_token=token)
@@ -736,8 +766,9 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             )
             for user in users
         ]
+        payouts = await claims.load_payouts(state.store, users)
         for user, message in zip(users, described, strict=True):
-            message.owed_minor = await load_owed_minor(user, state)
+            message.owed_minor = claims.sum_owed(payouts[user.name])
             if task := await describe_task(user, self._registry.banks, state):
                 message.task.CopyFrom(task)
         return described
@@ -748,15 +779,19 @@ def _set_fields(user: User, fields: dict[str, object]) -> User:
     return replace(new, merchant=keep_float(user.merchant, new.merchant))
 
 
-async def _record_payout(user: User, paid_minor: int, state: GatewayState) -> User:
-    """Return a user who is no longer owed ``paid_minor``. The amount 0 changes nothing."""
-    if not paid_minor:
-        return user
-    await require_owed(user, paid_minor, state)
-    return replace(user, unpaid_withdrawals=())
+def _parse_erasable(request: pb.ChangeUserRequest, name: str) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the display name and the contact that a request sets, each by user name."""
+    names = {name: codec.parse_display_name(request.display_name)} if request.HasField("display_name") else {}
+    return names, {name: codec.parse_contact(request.contact)} if request.HasField("contact") else {}
 
 
-def _parse_why(request: KeyedRequest) -> tuple[str, str]:
+async def _find_creditors(state: GatewayState) -> Callable[[User], bool]:
+    """Return a test that every user who is owed money passes."""
+    names = {payout.user for payout in await state.store.tables.payouts.in_states([PayoutState.OWED])}
+    return lambda user: user.name in names or bool(claims.list_unrecorded(user))
+
+
+def _parse_why(request: KeyedRequest | pb.OffboardUsersRequest) -> tuple[str, str]:
     """Return the actor and the reason."""
     return parse_actor(actor_of(current_caller(), request.actor)), parse_reason(request.reason)
 

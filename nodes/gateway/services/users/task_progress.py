@@ -6,6 +6,7 @@ from functools import partial
 from interbank.money import format_money
 from interbank.v1 import admin_pb2 as pb
 from interbank.v1 import payment_pb2
+from interbank.v1.bank_pb2 import GetBalancesResponse
 from interbank.v1.proposal_pb2 import STEP_STATE_DECLINED, STEP_STATE_DONE, STEP_STATE_LEFT, ProposalStep
 from nodes.core.models import Decision, Kind, Reason
 from nodes.core.roles import Role
@@ -16,6 +17,7 @@ from nodes.gateway.fields import check_field, parse_name
 from nodes.gateway.registry.idempotency import KeyedRequest, KeyUse, check_key
 from nodes.gateway.services.bulk_funding.attempts import Series, load_outcomes, load_series
 from nodes.gateway.services.users import codec
+from nodes.gateway.services.users.claims import is_cashier, load_withdrawals, withdrawal_row_id
 from nodes.presentation.declines import explain_decline
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, NotFound, Unavailable
 from nodes.storage.interface import GatewayStore
@@ -27,19 +29,6 @@ _START_AGAIN = "open the user's page, and start again"
 def float_row_id(name: str) -> str:
     """Return the row ID of a new cashier's float. A user name is never reused."""
     return f"float {name}"
-
-
-def withdrawal_row_id(fingerprint: Fingerprint, account: str) -> str:
-    """Return the row ID with which one request withdraws the last balance of an account."""
-    return f"offboard {fingerprint.key} {account}"
-
-
-async def load_owed_minor(user: User, state: GatewayState) -> int:
-    """Return the money that a user's departure has withdrawn, and that staff have not recorded as paid."""
-    if not user.unpaid_withdrawals:
-        return 0
-    outcomes = await load_outcomes(state.store, user.unpaid_withdrawals)
-    return sum(outcome.transaction.amount_minor for outcome in outcomes.values() if outcome.is_committed)
 
 
 async def load_closures(account: str, state: GatewayState) -> Series:
@@ -77,12 +66,6 @@ def require_own_login(user: User) -> None:
         )
 
 
-async def require_owed(user: User, paid_minor: int, state: GatewayState) -> None:
-    """Raise `FailedPrecondition` unless a user is owed exactly ``paid_minor``."""
-    if paid_minor != await load_owed_minor(user, state):
-        raise FailedPrecondition(f"{user.name} is not owed this amount, or has been paid: {_START_AGAIN}")
-
-
 async def load_subject(request: KeyedRequest, state: GatewayState) -> tuple[User, KeyUse]:
     """Return the user of a task, and the use of its key. Raises `RpcError` if an unfinished task cannot go on."""
     name, use = parse_name(request.name), await check_key(request, state)
@@ -101,20 +84,25 @@ async def check_balances(request: pb.OffboardUserRequest, engine: PaymentEngine)
     banks = [account.bank for account in user.accounts if engine.banks.is_allowed(account.bank)]
     check_field("balances", amounts.keys() <= {*banks}, f"must be at the banks of {user.name}")
     row_ids = {bank: withdrawal_row_id(use.fingerprint, f"{user.name}@{bank}") for bank in banks}
-    outcomes = await engine.query(lambda state: load_outcomes(state.store, row_ids.values()))
+    outcomes = await engine.query(lambda state: load_withdrawals(state.store, row_ids.values()))
     for bank, row_id in row_ids.items():
-        is_withdrawn = row_id in outcomes and outcomes[row_id].is_committed
-        if not is_withdrawn and (obstacle := await _find_obstacle(engine, user.name, bank, amounts.get(bank))):
-            raise FailedPrecondition(obstacle)
+        if not (row_id in outcomes and outcomes[row_id].is_committed):
+            response = await read_balances(engine, user.name, bank)
+            if obstacle := find_obstacle(response, f"{user.name}@{bank}", amounts.get(bank)):
+                raise FailedPrecondition(obstacle)
 
 
-async def _find_obstacle(engine: PaymentEngine, name: str, bank: str, amount_minor: int | None) -> str:
-    """Return why withdrawing ``amount_minor`` would not let an account be closed, or an empty string."""
+async def read_balances(engine: PaymentEngine, name: str, bank: str) -> GetBalancesResponse:
+    """Ask a bank for a user's balance. Raises `Unavailable`."""
     try:
-        response = await engine.banks.connections[bank].get_balances(name)
+        return await engine.banks.connections[bank].get_balances(name)
     except (KeyError, ConnectionError):  # a bank has no connection until it has registered
         raise Unavailable(f"{bank} is unavailable", retry_after_s=RETRY_AFTER_S) from None
-    account = f"{name}@{bank}"
+
+
+def find_obstacle(response: GetBalancesResponse, account: str, amount_minor: int | None) -> str:
+    """Return why withdrawing ``amount_minor`` would not let an account be closed, or an empty string."""
+    bank = account.partition("@")[2]
     if response.has_own_ledger:
         return f"{bank} has its own ledger, so only that bank can close {account}: disable the user instead"
     if not response.balances:
@@ -220,21 +208,16 @@ async def _list_offboarding(
         is_closed = _is_finished(record) or any(map(shows_closure, attempts))
         closures.append(_step("Close the account", account, is_done=is_closed))
         row_id = withdrawal_row_id(fingerprint, account)
-        outcome = (await load_outcomes(state.store, [row_id])).get(row_id)
+        outcome = (await load_withdrawals(state.store, [row_id])).get(row_id)
         if outcome or amount_minor or (amount_minor is None and not is_closed):
             withdrawals.append(_transfer_step("Withdraw the balance", account, amount_minor or 0, outcome))
-        if outcome and outcome.is_committed:
-            money = format_money(outcome.transaction.amount_minor, outcome.transaction.currency)
-            withdrawals[-1].note = (
-                "This was a float, so do not pay it to the cashier."
-                if user.merchant and user.merchant.is_cashier
-                else f"{outcome.transaction.actor} pays out {money} to the member, once."
-            )
+        if outcome and outcome.is_committed and is_cashier(user):
+            withdrawals[-1].note = "This was a float, so do not pay it to the cashier."
     return [
         _step("Disable the login", is_done=record is not None),
         *withdrawals,
         *closures,
-        _step("Erase the name, unless money is owed", is_done=_is_finished(record)),
+        _step("Erase the name, unless a payout needs it", is_done=_is_finished(record)),
     ]
 
 

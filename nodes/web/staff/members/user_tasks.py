@@ -1,4 +1,4 @@
-"""The forms that replace a lost phone, add a stall or a cashier, and let a member leave.
+"""The forms that replace a lost phone, add a stall or a cashier, and let members leave.
 
 Each form is one call to the gateway, and therefore one proposal. The form contains the call's idempotency key, so
 sending it again completes the steps that are left.
@@ -9,13 +9,16 @@ from typing import Annotated, Literal
 from uuid import uuid4
 
 from fastapi import APIRouter, Form, Request, Response
+from google.protobuf.json_format import MessageToJson, Parse, ParseError
 from pydantic import BaseModel, Field, SecretStr
+from starlette.datastructures import UploadFile
 
 from interbank import ClientError, InvalidArgument, NotFound, PermissionDenied, Unauthenticated
 from interbank.deadlines import deadlines
 from interbank.v1 import access_pb2, account_pb2, payment_pb2
 from interbank.v1 import admin_pb2 as pb
 from nodes.http_server.problems import to_problem
+from nodes.spreadsheets.leavers_file import UnreadableList, read_leavers
 from nodes.web.base.pages import load_page, page, receipt
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
@@ -51,6 +54,13 @@ class _Departure(_Order):
 
     bank: list[str] = []
     amount_minor: list[Annotated[int, Field(ge=0, lt=2**63)]] = []
+    iban: str = ""
+    holder: str = ""
+
+
+class _Departures(_Order):
+    leavers: str = ""
+    """The members whom the preview has shown, as an `OffboardUsersRequest` in JSON."""
 
 
 @router.get("/_new/merchant", dependencies=[requires_role_for("AdminService/ListUsers")])
@@ -145,12 +155,14 @@ async def offboard(
     name: UserName,
     order: Annotated[_Departure, Form()],
 ) -> Response:
-    """Let a member leave, and then load the member's page, which says how much to pay out."""
+    """Let a member leave, and then load the member's page, which shows the payout."""
 
     async def leave() -> Response:
         if len(order.bank) != len(order.amount_minor):
             raise InvalidArgument("the form is incomplete: reload the page")
         departure = pb.OffboardUserRequest(name=name, reason=order.reason, idempotency_key=order.idempotency_key)
+        departure.iban, departure.holder = order.iban.strip(), order.holder.strip()
+        departure.operator_password = order.operator_password.get_secret_value()
         for bank, amount_minor in zip(order.bank, order.amount_minor, strict=True):
             departure.balances.add(bank=bank, amount_minor=amount_minor)
         timeout_s = deadlines.slow_call_s
@@ -158,6 +170,57 @@ async def offboard(
         return load_page(f"/users/{left.user.name}")
 
     return await _answer(request, leave(), name)
+
+
+@router.get("/_leave/list", dependencies=[requires_role_for("AdminService/PreviewOffboarding")])
+async def ask_for_leavers(request: Request) -> Response:
+    """Show the form that takes a list of members who leave."""
+    return page(request, "user_tasks_leavers.html.j2", text="")
+
+
+@router.post("/_leave/list", dependencies=[requires_role_for("AdminService/OffboardUsers")])
+async def preview_leavers(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
+    """Show the balances of the members in a pasted or uploaded list, in the form that lets them leave."""
+    form = await request.form()
+    text, upload = str(form.get("text", "")), form.get("file")
+    content = await upload.read() if isinstance(upload, UploadFile) else b""
+    try:
+        if content and text.strip():
+            raise InvalidArgument("paste a list or choose a file, but not both")
+        query = pb.PreviewOffboardingRequest(leavers=read_leavers(content or text.encode()))
+        timeout_s = deadlines.slow_call_s
+        preview = await session.call(console, lambda gateway: gateway.admin.PreviewOffboarding, query, timeout_s)
+    except (InvalidArgument, UnreadableList) as error:
+        message = error.message if isinstance(error, InvalidArgument) else str(error)
+        return page(request, "user_tasks_leavers.html.j2", 400, text=text, error=message)
+    order = pb.OffboardUsersRequest(leavers=[row.leaver for row in preview.rows if not row.obstacle])
+    context = {"rows": preview.rows, "leavers": MessageToJson(order, indent=None), "key": uuid4().hex}
+    return page(request, "user_tasks_leavers.html.j2", 200, **context)
+
+
+@router.post("/_leave/order", dependencies=[requires_role_for("AdminService/OffboardUsers")])
+async def offboard_leavers(
+    request: Request, console: CurrentConsole, session: CurrentSession, order: Annotated[_Departures, Form()]
+) -> Response:
+    """Let the members of a preview leave, and list those who have been left out."""
+
+    async def leave() -> Response:
+        try:
+            leavers = Parse(order.leavers, pb.OffboardUsersRequest()).leavers
+        except ParseError:
+            raise InvalidArgument("the form is incomplete: preview the list again") from None
+        departures = pb.OffboardUsersRequest(
+            leavers=leavers,
+            reason=order.reason,
+            idempotency_key=order.idempotency_key,
+            operator_password=order.operator_password.get_secret_value(),
+        )
+        timeout_s = deadlines.slow_call_s
+        report = await session.call(console, lambda gateway: gateway.admin.OffboardUsers, departures, timeout_s)
+        count = len(leavers) - len(report.left_out)
+        return receipt(request, "user_tasks_left.html.j2", count=count, left_out=report.left_out)
+
+    return await _answer(request, leave(), "")
 
 
 async def _require_user(console: Console, session: Session, name: str) -> pb.User:

@@ -29,6 +29,7 @@ from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
 from nodes.web.staff.people import load_money
 
+_LATEST_PAYOUTS = 6
 _PAGE_SIZE = 50
 
 UserName = Annotated[str, BeforeValidator(fold_user)]
@@ -43,23 +44,17 @@ async def list_users(
     session: CurrentSession,
     q: str = "",
     after: str = "",
-    owed: bool = False,
 ) -> Response:
-    """Show a page of the users whose names or contacts contain the words of ``q``. ``after`` is a page token.
-
-    With ``owed``, show only the leavers who have not been paid yet.
-    """
+    """Show a page of the users whose names or contacts contain the words of ``q``. ``after`` is a page token."""
     user, bank = split_account(q) or ("", "")
     text = user if bank in console.config.banks else q  # Otherwise it may be part of an email address.
-    query = pb.ListUsersRequest(search=text, page_size=_PAGE_SIZE, page_token=after, only_owed=owed)
+    query = pb.ListUsersRequest(search=text, page_size=_PAGE_SIZE, page_token=after)
     try:
         listed = await session.call(console, lambda gateway: gateway.admin.ListUsers, query)
     except InvalidArgument as error:
         return page(request, "users.html.j2", 400, q=q, error=error.message)
-    next_query = listed.next_page_token and urlencode(
-        {"q": q, "after": listed.next_page_token} | ({"owed": "1"} if owed else {})
-    )
-    return page(request, "users.html.j2", q=q, after=after, owed=owed, users=listed.users, next_query=next_query)
+    next_query = listed.next_page_token and urlencode({"q": q, "after": listed.next_page_token})
+    return page(request, "users.html.j2", q=q, after=after, users=listed.users, next_query=next_query)
 
 
 async def find_user(console: Console, session: Session, name: str) -> pb.User | None:
@@ -82,7 +77,6 @@ class _Change(BaseModel):
         "limits",
         "role",
         "open",
-        "paid",
         "end-sessions",
         "merchant",
         "no-merchant",
@@ -99,8 +93,6 @@ class _Change(BaseModel):
     is_cashier: bool = False
     float_size: str = ""
     """The corrected size of a cashier's float, or empty to keep the size."""
-    paid_minor: int = Field(0, ge=0, lt=2**63)
-    """What a leaver has been paid."""
 
     @property
     def openings(self) -> dict[str, str]:
@@ -188,6 +180,18 @@ class _Shown(_Change):
     """The token of a page of the user's mandates."""
 
 
+async def _load_payouts(console: Console, session: Session, name: str) -> list[tuple[str, payout_pb2.Payout]]:
+    """Return the latest payouts whose money has left a user's wallet, each with the name of its state."""
+    query = payout_pb2.ListPayoutsRequest(user=name)
+    listed = await session.call(console, lambda gateway: gateway.payouts.ListPayouts, query)
+    moved = [it for it in listed.payouts if it.withdrawal_id and not it.replaced_by]
+    moved.sort(key=lambda payout: payout.withdrawn_at.seconds, reverse=True)
+    states = (payout_pb2.PayoutState.Name(it.state).removeprefix("PAYOUT_STATE_") for it in moved)
+    return [(state.lower().replace("_", " "), it) for state, it in zip(states, moved, strict=True)][
+        :_LATEST_PAYOUTS
+    ]
+
+
 @router.get("/{name}")
 async def show_user(
     request: Request,
@@ -209,6 +213,7 @@ async def show_user(
         owner = payout_pb2.GetPayoutDestinationRequest(user=name)
         found = await session.call(console, lambda gateway: gateway.payouts.GetPayoutDestination, owner)
         shown["destination"] = found.destination
+        shown["payouts"] = await _load_payouts(console, session, name)
     try:
         preview = _preview(console, change)
     except InvalidArgument as error:
@@ -223,7 +228,6 @@ class _Order(_Change):
     reason: str = ""
     operator_password: SecretStr = SecretStr("")
     keep_mandates: bool = False
-    keep_name: bool = False
     display_name: str = ""
     """Only the confirmation form asks for the name, because a proxy may log the query of the first request."""
     contact: str = ""
@@ -241,7 +245,7 @@ async def change_user(
 
     On success, a receipt replaces the form. Otherwise only the form's message is replaced.
     """
-    if not order.verb or (order.verb == "paid" and not order.paid_minor):
+    if not order.verb:
         raise InvalidArgument("the form does not say what to change")
     try:
         fields, arguments = await _translate(console, name, order)
@@ -265,8 +269,6 @@ async def change_user(
     if user.name == session.user and not user.sessions:
         session.has_ended = True  # at once, and so that an outage does not revive it
         return load_page("/login")
-    if order.verb == "paid":  # No command does the same.
-        return load_page(f"/users/{user.name}")
     verb, *options = arguments
     command = shlex.join(
         ["./cluster", "user", verb, name, *options, "--reason", order.reason, "--by", session.user]
@@ -308,8 +310,6 @@ async def _translate(console: Console, name: str, order: _Order) -> tuple[dict[s
         await _refuse_demo_password(console, name)
     flags = {"invite": {"invite": True}, "disable": {"is_disabled": True}, "enable": {"is_disabled": False}}
     fields |= flags.get(order.verb, {})
-    if order.verb == "paid":
-        fields |= {"paid_minor": order.paid_minor} | ({} if order.keep_name else {"display_name": ""})
     for field, option, is_set in (
         ("remove_merchant", "--no-merchant", order.verb == "no-merchant"),
         ("end_sessions", "--end-sessions", order.verb == "end-sessions"),

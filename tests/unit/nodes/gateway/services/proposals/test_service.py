@@ -343,8 +343,8 @@ def with_field(fields, path, value):
     return fields | {name: with_field(fields.get(name, {}), rest, value) if rest else value}
 
 
-SHOWN_AS_STEPS = "ImportStatement", "ResolveTransfer"
-"""bank_statements/test_service.py tests what the approver reads of these."""
+SHOWN_AS_STEPS = "ImportStatement", "ResolveTransfer", "OffboardUsers"
+"""The tests of their subjects check what the approver reads of these."""
 
 
 @pytest.mark.parametrize(
@@ -437,6 +437,7 @@ KEYED = [
 def test_every_method_with_a_key_is_tested_below_or_derives_a_transaction_id_from_it():
     fields = {name: {*method.input_type.fields_by_name} for name, method in METHODS.items()}
     keyed = {name for name in fields if "idempotency_key" in fields[name]}
+    keyed.remove("OffboardUsers")  # It derives the key of an `OffboardUser` for each member.
     assert {name for name in keyed if not fields[name] & {"payment_id", "request_id"}} == {*dict(KEYED)}
 
 

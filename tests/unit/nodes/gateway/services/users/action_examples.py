@@ -26,6 +26,7 @@ _USER_VARIANTS = {
     "reason": "another",
     "subject": "mine",
 }
+_LEAVER = {"name": "bob", "balances": [{"bank": "HDFC"}], "iban": "DE89370400440532013000", "holder": "Bob"}
 _USER = {"invite": True, "accounts": [{"bank": "ICICI"}], "merchant": {"name": "Shop"}, **AS_DAVE}
 
 
@@ -38,8 +39,8 @@ async def grant_mandate(desk, _):
 
 
 async def accept_any_amount(_, monkeypatch):
-    for check in "check_balances", "require_owed":
-        monkeypatch.setattr(f"nodes.gateway.services.users.actions.{check}", AsyncMock())
+    for check in "actions.check_balances", "claims.require_owed":
+        monkeypatch.setattr(f"nodes.gateway.services.users.{check}", AsyncMock())
     return {}
 
 
@@ -61,8 +62,9 @@ EXAMPLES = {
     ),
     "SecureUser": Example({"name": "bob", **AS_DAVE}, {"name": "alice", "reason": "another", "invite": True}),
     "OffboardUser": Example(
-        {"name": "bob", "balances": [{"bank": "HDFC"}], "reason": "why"},
-        {"name": "alice", "balances.bank": "ICICI", "balances.amount_minor": 7, "reason": "another"},
+        _LEAVER | AS_DAVE,
+        {"name": "alice", "balances.bank": "ICICI", "balances.amount_minor": 7, "reason": "another"}
+        | {"iban": "NL91ABNA0417164300", "holder": "Another"},
         prepare=accept_any_amount,
     ),
     "RevokeUserMandate": Example(

@@ -15,6 +15,7 @@ from nodes.core.models import Kind
 from nodes.core.roles import Role
 from nodes.gateway.services.credentials.revocations import Revoker
 from nodes.gateway.services.proposals.action import after_first_commit, collect_rows
+from nodes.gateway.services.users.offboarding import Offboarder
 from nodes.gateway.services.users.tasks import UserTasks
 from nodes.rpc.errors import (
     Aborted,
@@ -267,7 +268,7 @@ async def test_a_leaver_who_is_owed_nothing_is_erased_at_once(desk, bank, is_cas
 async def test_an_interrupted_departure_stays_owed_if_the_account_is_closed_by_hand(desk, bank, monkeypatch):
     await desk.gateway.change("bob", display_name="Bob Roy")
     await desk.require(second_approver=False)
-    interrupt(monkeypatch, UserTasks, "_close")
+    interrupt(monkeypatch, Offboarder, "_close")
     with pytest.raises(Unavailable):
         await desk.call(desk.dave, "OffboardUser", **LEAVE)
     await change_account(desk, payment_pb2.TRANSACTION_KIND_CLOSE, 0)
@@ -282,7 +283,7 @@ async def test_one_proposal_withdraws_closes_and_disables(desk, bank):
     bob = (await desk.call(desk.dave, "OffboardUser", **LEAVE)).user
     assert (bob.is_disabled, bob.task.is_finished) == (True, True)
     assert (await moved(desk, Kind.WITHDRAWAL), await moved(desk, Kind.CLOSE)) == ([OPENING_MINOR], [0])
-    assert ["₹10.00" in step.note for step in bob.task.steps if step.note] == [True]
+    assert bob.owed_minor == OPENING_MINOR
     assert await progress(desk, "OffboardUser", LEAVE) == [DONE] * 4
 
 
@@ -317,15 +318,14 @@ async def test_nobody_is_told_to_pay_if_the_member_spends_at_the_last_moment(des
     with pytest.raises(Aborted):
         await desk.call(desk.dave, "OffboardUser", **LEAVE)
     assert await progress(desk, "OffboardUser", LEAVE) == [DONE, DECLINED, LEFT, LEFT]
-    assert "₹" not in (await desk.gateway.users())["bob"].task.steps[1].note
     assert await owed(desk) == []
 
 
-@pytest.mark.parametrize(("step", "closure"), [("_close", LEFT), ("_erase", DONE)])
+@pytest.mark.parametrize(("step", "closure"), [("_close", LEFT), ("_finish", DONE)])
 async def test_an_interrupted_departure_is_completed_without_a_second_withdrawal(
     desk, bank, monkeypatch, step, closure
 ):
-    interrupt(monkeypatch, UserTasks, step)
+    interrupt(monkeypatch, Offboarder, step)
     assert (await approve(desk, "OffboardUser", LEAVE)).state != pb.PROPOSAL_STATE_DONE
     assert await progress(desk, "OffboardUser", LEAVE) == [DONE, DONE, closure, LEFT]
     assert (await approve(desk, "OffboardUser", LEAVE)).state == pb.PROPOSAL_STATE_DONE
@@ -334,7 +334,7 @@ async def test_an_interrupted_departure_is_completed_without_a_second_withdrawal
 
 async def test_money_that_arrives_after_the_withdrawal_needs_a_new_request(desk, bank, monkeypatch):
     await desk.require(second_approver=False)
-    interrupt(monkeypatch, UserTasks, "_close")
+    interrupt(monkeypatch, Offboarder, "_close")
     with pytest.raises(Unavailable):
         await desk.call(desk.dave, "OffboardUser", **LEAVE)
     await change_account(desk, payment_pb2.TRANSACTION_KIND_DEPOSIT, OPENING_MINOR)
@@ -347,7 +347,7 @@ async def test_money_that_arrives_after_the_withdrawal_needs_a_new_request(desk,
 
 
 async def test_the_approver_is_warned_of_a_departure_that_was_begun_before(desk, bank, monkeypatch):
-    interrupt(monkeypatch, UserTasks, "_close")
+    interrupt(monkeypatch, Offboarder, "_close")
     first = await approve(desk, "OffboardUser", LEAVE)
     second = await desk.propose(
         "OffboardUser", **LEAVE | {"idempotency_key": "new", "balances": [{"bank": "HDFC"}]}

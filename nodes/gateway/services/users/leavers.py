@@ -1,0 +1,169 @@
+"""Checks and describes a list of members who leave together."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+from functools import partial
+from hashlib import sha256
+
+from interbank.names import fold_user, is_user_name
+from interbank.v1 import admin_pb2 as pb
+from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED
+from interbank.v1.proposal_pb2 import STEP_STATE_DONE, STEP_STATE_LEFT, ProposalStep
+from nodes.core.roles import Role
+from nodes.core.users.registry import Task, User
+from nodes.gateway.access import Access
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import KEY_RULE, check_field, is_key, parse_name
+from nodes.gateway.registry.idempotency import check_key
+from nodes.gateway.services.users import codec
+from nodes.gateway.services.users.offboarding import PAGE, parse_destination
+from nodes.gateway.services.users.task_progress import find_obstacle, read_balances
+from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
+from nodes.storage.copy import pages
+
+LEAVERS_MAX = 1000
+_Row = pb.PreviewOffboardingResponse.Row
+
+
+def _check_list(leavers: Sequence[pb.Leaver]) -> None:
+    check_field("leavers", 0 < len(leavers) <= LEAVERS_MAX, f"must list between 1 and {LEAVERS_MAX:,} members")
+    [(name, count)] = Counter(fold_user(leaver.name) for leaver in leavers).most_common(1)
+    if count > 1:
+        raise InvalidArgument(f"{parse_name(name)} is listed more than once: keep one of the rows")
+
+
+def _request_of(leaver: pb.Leaver) -> pb.OffboardUserRequest:
+    return pb.OffboardUserRequest(
+        name=fold_user(leaver.name), balances=leaver.balances, iban=leaver.iban, holder=leaver.holder
+    )
+
+
+def split(request: pb.OffboardUsersRequest) -> list[pb.OffboardUserRequest]:
+    """Return the request of each member. Raises `InvalidArgument`."""
+    _check_list(request.leavers)
+    check_field("idempotency_key", is_key(request.idempotency_key) and bool(request.idempotency_key), KEY_RULE)
+    requests = [*map(_request_of, request.leavers)]
+    for own in requests:
+        own.actor, own.reason = request.actor, request.reason
+        own.idempotency_key = sha256(f"{request.idempotency_key} {parse_name(own.name)}".encode()).hexdigest()
+    return requests
+
+
+def _refuse(name: str, user: User | None) -> str:
+    """Return why a user does not belong in a list of members, or an empty string."""
+    if user is None:
+        return f"there is no user {name}"
+    if user.role != Role.CUSTOMER:
+        return f"{name} is an {user.role.name.lower()}, and the list is only for members"
+    return f"{name} is a stall or a cashier, who can leave only on their own page" if user.merchant else ""
+
+
+def _names_of(requests: Sequence[pb.OffboardUserRequest]) -> list[str]:
+    return [name for request in requests if is_user_name(name := fold_user(request.name))]
+
+
+async def _load_users(requests: Sequence[pb.OffboardUserRequest], state: GatewayState) -> dict[str, User]:
+    return await state.store.registry.load_users(_names_of(requests))
+
+
+async def check_members(requests: Sequence[pb.OffboardUserRequest], engine: PaymentEngine, access: Access) -> None:
+    """Raise `RpcError` unless all requests are well formed, and concern ordinary members."""
+    for page in pages(requests, PAGE):
+        users = await engine.query(partial(_load_users, page))
+        for request in page:
+            try:
+                codec.balances_from_proto(request.balances)
+                parse_destination(request, access)
+            except InvalidArgument as error:
+                raise InvalidArgument(f"{request.name}: {error.message}") from None
+            if refusal := _refuse(request.name, users.get(request.name)):
+                raise FailedPrecondition(f"{refusal}: remove that name from the list")
+
+
+async def describe_destinations(requests: Sequence[pb.OffboardUserRequest], state: GatewayState) -> list[str]:
+    """Say for each request where the money would be paid. The text is personal data."""
+    stored = await state.store.tables.payouts.load_destinations(_names_of(requests))
+
+    def describe(request: pb.OffboardUserRequest) -> str:
+        own = stored.get(fold_user(request.name))
+        if request.iban:
+            iban = "".join(request.iban.split()).upper()
+            other = f". It replaces {own.iban}" if own and own.iban != iban else ""
+            return f"{iban}, {' '.join(request.holder.split())} (entered by staff){other}"
+        if own:
+            return f"{own.iban}, {own.holder} (entered by {own.set_by})"
+        return "No IBAN yet" if any(balance.amount_minor for balance in request.balances) else "Nothing to pay"
+
+    return [*map(describe, requests)]
+
+
+async def _load_names(requests: Sequence[pb.OffboardUserRequest], state: GatewayState) -> dict[str, str]:
+    return await state.store.registry.load_display_names(_names_of(requests))
+
+
+async def preview(leavers: Sequence[pb.Leaver], engine: PaymentEngine, access: Access) -> list[_Row]:
+    """Return what would happen to each member if she left with her current balances."""
+
+    async def examine(request: pb.OffboardUserRequest, user: User | None) -> str:
+        del request.balances[:]
+        if not is_user_name(request.name):
+            return "this is not a user name"
+        if (refusal := _refuse(request.name, user)) or user is None:
+            return refusal
+        try:
+            for bank in (account.bank for account in user.accounts if engine.banks.is_allowed(account.bank)):
+                response = await read_balances(engine, user.name, bank)
+                posted_minor = sum(balance.posted_minor for balance in response.balances)
+                if obstacle := find_obstacle(response, f"{user.name}@{bank}", posted_minor):
+                    return obstacle
+                if response.balances[0].status != ACCOUNT_STATUS_CLOSED:
+                    request.balances.add(bank=bank, amount_minor=posted_minor)
+            last = user.fingerprint
+            if not request.balances and last and last.task is Task.OFFBOARD and not last.is_partial:
+                return f"{user.name} has already left"
+            parse_destination(request, access)
+        except (InvalidArgument, Unavailable) as error:
+            return error.brief_message
+        return ""
+
+    _check_list(leavers)
+    rows = []
+    for page in pages([*map(_request_of, leavers)], PAGE):
+        users, names = (
+            await engine.query(partial(_load_users, page)),
+            await engine.query(partial(_load_names, page)),
+        )
+        obstacles = await asyncio.gather(*(examine(request, users.get(request.name)) for request in page))
+        destinations = await engine.query(partial(describe_destinations, page))
+        for own, obstacle, destination in zip(page, obstacles, destinations, strict=True):
+            leaver = pb.Leaver(name=own.name, balances=own.balances, iban=own.iban, holder=own.holder)
+            name = names.get(own.name, "")
+            rows.append(_Row(leaver=leaver, display_name=name, destination=destination, obstacle=obstacle))
+    return rows
+
+
+async def list_steps(request: pb.OffboardUsersRequest, engine: PaymentEngine, _: int) -> list[ProposalStep]:
+    """Return one step for each member, with her name, her balance and her IBAN."""
+
+    async def read(page: Sequence[pb.OffboardUserRequest], state: GatewayState) -> list[ProposalStep]:
+        names, steps = await _load_names(page, state), []
+        for own, destination in zip(page, await describe_destinations(page, state), strict=True):
+            try:
+                has_left = bool((await check_key(own, state)).earlier)
+            except FailedPrecondition:  # Another request has taken the key, so this one can never run.
+                has_left = False
+            steps.append(
+                ProposalStep(
+                    action="Let leave",
+                    account=f"{own.name}@{own.balances[0].bank}" if own.balances else "",
+                    name=names.get(own.name) or own.name,
+                    amount_minor=sum(balance.amount_minor for balance in own.balances),
+                    note=destination,
+                    state=STEP_STATE_DONE if has_left else STEP_STATE_LEFT,
+                )
+            )
+        return steps
+
+    return [step for page in pages(split(request), PAGE) for step in await engine.query(partial(read, page))]

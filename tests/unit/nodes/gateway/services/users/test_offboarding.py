@@ -1,0 +1,320 @@
+"""A leaver's money becomes one owed payout, and her personal data lasts only as long as that payout needs it."""
+
+from datetime import UTC, datetime
+
+import pytest
+from msgspec.structs import replace
+
+from interbank.v1 import admin_pb2
+from interbank.v1 import proposal_pb2 as pb
+from nodes.bank.batch import open_accounts
+from nodes.common.clock import clock
+from nodes.core.closed_loop.batches import Row
+from nodes.core.closed_loop.payout_retention import PLAN_LIFETIME_US, RETENTION_US
+from nodes.core.closed_loop.payouts import (
+    DestinationSource,
+    LeftOut,
+    Payout,
+    PayoutDestination,
+    PayoutRun,
+    PayoutState,
+    payout_id_of,
+    state_of,
+)
+from nodes.core.models import Kind
+from nodes.core.users.registry import RegistryChange, lock
+from nodes.gateway.registry.idempotency import check_key
+from nodes.gateway.services.bulk_funding.funder import Funder
+from nodes.gateway.services.payouts.erasure import adopt_claims, erase_due
+from nodes.gateway.services.users.claims import withdrawal_row_id
+from nodes.gateway.services.users.offboarding import PAGE, Offboarder
+from nodes.rpc.context import set_caller
+from nodes.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Unavailable
+from nodes.storage.gateway_tables import delete_payouts, save_payouts
+from nodes.storage.registry_change import store_registry_change
+from tests.support.gateway.desk import AS_DAVE
+from tests.support.gateway.desk import desk as desk
+from tests.support.gateway.funding import OPENING_MINOR, ReportingBank
+
+IBAN = "DE89370400440532013000"
+BALANCES = [{"bank": "HDFC", "amount_minor": OPENING_MINOR}]
+BOB = {"name": "bob", "balances": BALANCES}
+PAYEE = {"iban": IBAN, "holder": "Robert Quill"}
+WHY = {"idempotency_key": "form", **AS_DAVE}
+BOTH = {"leavers": [{"name": "amy", "balances": BALANCES}, BOB | PAYEE], **WHY}
+YEAR_US = 12 * RETENTION_US
+
+
+@pytest.fixture(autouse=True)
+async def bank(desk, tmp_path):
+    await desk.gateway.change("bob", display_name="Bob Quill", contact="bob@example.org")
+    await desk.gateway.add("amy", accounts=[{"bank": "HDFC"}])
+    await desk.require(second_approver=False)
+    bank = ReportingBank("HDFC", tmp_path)
+    await open_accounts(bank.state, {"amy": OPENING_MINOR}, "INR", now_us=1)
+    await bank.connect(desk.gateway)
+    return bank
+
+
+async def commit(desk, changes):
+    await desk.gateway.engine.query(lambda state: state.store.commit(changes))
+
+
+async def payouts(desk, name="bob"):
+    return await desk.gateway.engine.query(lambda state: state.store.tables.payouts.of_users([name]))
+
+
+async def states(desk, name="bob"):
+    return [(state_of(payout), payout.amount_minor) for payout in await payouts(desk, name)]
+
+
+async def withdrawals(desk):
+    return [each for each in await desk.transactions() if each.kind is Kind.WITHDRAWAL]
+
+
+async def personal_data(desk):
+    bob = (await desk.gateway.users())["bob"]
+    destination = await desk.gateway.engine.query(lambda state: state.store.tables.payouts.load_destination("bob"))
+    found = {bob.display_name, bob.contact, destination and destination.iban}
+    return (found | {payout.iban for payout in await payouts(desk)}) - {"", None}
+
+
+def crash_once(monkeypatch, owner, step, *, afterwards=False):
+    original = getattr(owner, step)
+
+    async def fail(*arguments):
+        monkeypatch.setattr(owner, step, original)
+        if afterwards:
+            await original(*arguments)
+        raise ConnectionAbortedError
+
+    monkeypatch.setattr(owner, step, fail)
+
+
+OWED = [(PayoutState.OWED, OPENING_MINOR)]
+EVERYTHING = {"Bob Quill", "bob@example.org", IBAN}
+
+
+async def test_a_repeated_departure_has_one_claim_which_its_withdrawal_names(desk):
+    for _ in range(2):
+        await desk.call(desk.dave, "OffboardUser", **BOB, **PAYEE, **WHY)
+    [claim], [withdrawal] = await payouts(desk), await withdrawals(desk)
+    assert (await states(desk), payout_id_of(withdrawal.payment_id)) == (OWED, claim.id)
+    assert await personal_data(desk) == EVERYTHING
+
+
+async def test_a_withdrawal_that_a_crash_has_not_recorded_becomes_owed_without_a_repeat(desk, monkeypatch):
+    crash_once(monkeypatch, Funder, "order_payouts", afterwards=True)
+    with pytest.raises(ConnectionAbortedError):
+        await desk.call(desk.dave, "OffboardUser", **BOB, **WHY)
+    assert await states(desk) == [(PayoutState.PLANNED, OPENING_MINOR)]
+    await erase_due(desk.gateway.engine, clock.now_us() + YEAR_US)
+    assert await states(desk) == OWED
+
+
+@pytest.mark.parametrize(("method", "fields"), [("OffboardUser", BOB | PAYEE | WHY), ("OffboardUsers", BOTH)])
+async def test_a_session_alone_cannot_enter_an_iban(desk, method, fields):
+    with pytest.raises(PermissionDenied):
+        await desk.call(desk.dave, method, **fields | {"operator_password": "wrong"})
+    assert not await withdrawals(desk)
+
+
+# -- release 3.1 ----------------------------------------------------------------
+
+
+async def begin_as_in_3_1(desk, *, is_listed):
+    """Lock bob and withdraw his balance under the row ID's own series. 3.1.0 did not list that row ID."""
+    gateway, request = desk.gateway, admin_pb2.OffboardUserRequest(**BOB, **WHY)
+
+    async def begin(state):
+        use, bob = await check_key(request, state), (await state.store.registry.load_users(["bob"]))["bob"]
+        row_id = withdrawal_row_id(use.fingerprint, "bob@HDFC")
+        bob = replace(lock(bob, 1), fingerprint=use.partial_fingerprint, unpaid_withdrawals=(row_id,) * is_listed)
+        await store_registry_change(
+            state.store, state.chain, RegistryChange(0, "dave", "why", clock.now_us()), [bob]
+        )
+        return Row("bob@HDFC", OPENING_MINOR, "why", row_id)
+
+    row = await gateway.engine.query(begin)
+    set_caller(desk.dave)
+    await Funder(gateway.engine, gateway.submitter, "INR").order(Kind.WITHDRAWAL, [row], "dave")
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+async def test_a_departure_of_3_1_is_owed_once_however_often_it_is_adopted_or_repeated(desk, is_listed):
+    await begin_as_in_3_1(desk, is_listed=is_listed)
+    assert [user.owed_minor for user in (await desk.gateway.users(only_owed=True)).values()] == [OPENING_MINOR]
+    for _ in range(2):
+        await adopt_claims(desk.gateway.engine)
+        assert await states(desk) == OWED
+        assert (await desk.call(desk.dave, "OffboardUser", **BOB, **WHY)).user.task.is_finished
+    assert (await states(desk), len(await withdrawals(desk))) == (OWED, 1)
+
+
+async def test_a_leaver_of_3_1_who_has_been_paid_is_not_adopted_again(desk):
+    await begin_as_in_3_1(desk, is_listed=True)
+    await desk.call(desk.dave, "ChangeUser", name="bob", paid_minor=OPENING_MINOR, **AS_DAVE)
+    await adopt_claims(desk.gateway.engine)
+    assert await states(desk) == [(PayoutState.PAID_BY_HAND, OPENING_MINOR)]
+
+
+async def test_money_that_is_in_a_run_is_neither_adopted_again_nor_paid_by_an_old_client(desk):
+    await begin_as_in_3_1(desk, is_listed=True)
+    await adopt_claims(desk.gateway.engine)
+    [claim] = await payouts(desk)
+    await commit(desk, save_payouts([replace(claim, id="1" * 24, run_id="run", replaces=claim.id)]))
+    await commit(desk, delete_payouts([claim.id]))
+    await adopt_claims(desk.gateway.engine)
+    with pytest.raises(FailedPrecondition):
+        await desk.call(desk.dave, "ChangeUser", name="bob", paid_minor=OPENING_MINOR, **AS_DAVE)
+    assert await states(desk) == [(PayoutState.OPEN, OPENING_MINOR)]
+
+
+# -- many leavers ---------------------------------------------------------------
+
+
+async def test_the_approver_sees_everybody_and_a_changed_balance_stops_only_its_owner(desk):
+    await desk.require(second_approver=True)
+    changed = {"name": "amy", "balances": [{"bank": "HDFC", "amount_minor": 1}]}
+    proposal = await desk.propose("OffboardUsers", **BOTH | {"leavers": [changed, BOB | PAYEE]})
+    assert IBAN not in str(proposal)
+    await desk.call(desk.olga, "AcceptProposal", id=proposal.id)
+    shown = (await desk.call(desk.olga, "GetProposal", id=proposal.id)).proposal
+    assert (shown.state, "amy" in shown.explanation) == (pb.PROPOSAL_STATE_DONE, True)
+    assert [(step.name, step.amount_minor, IBAN in step.note, step.state) for step in shown.steps] == [
+        ("amy", 1, False, pb.STEP_STATE_LEFT),
+        ("Bob Quill", OPENING_MINOR, True, pb.STEP_STATE_DONE),
+    ]
+    assert (await states(desk), await states(desk, "amy")) == (OWED, [])
+    assert not (await desk.gateway.users())["amy"].is_disabled
+
+
+@pytest.mark.parametrize("step", ["_withdraw", "_close", "_finish"])
+async def test_an_interrupted_list_is_finished_without_a_second_withdrawal(desk, monkeypatch, step):
+    crash_once(monkeypatch, Offboarder, step)
+    with pytest.raises(ConnectionAbortedError):
+        await desk.call(desk.dave, "OffboardUsers", **BOTH)
+    assert not (await desk.call(desk.dave, "OffboardUsers", **BOTH)).left_out
+    assert (await states(desk), await states(desk, "amy"), len(await withdrawals(desk))) == (OWED, OWED, 2)
+
+
+async def test_a_finished_list_needs_no_approver_and_its_key_serves_no_other_amount(desk):
+    await desk.call(desk.dave, "OffboardUsers", **BOTH)
+    await desk.require(second_approver=True)
+    assert not (await desk.call(desk.dave, "OffboardUsers", **BOTH)).left_out
+    with pytest.raises(FailedPrecondition) as raised:
+        await desk.call(desk.dave, "OffboardUsers", leavers=[{"name": "bob"}], **WHY)
+    assert [*dict(raised.value.violations)] == ["idempotency_key"]
+
+
+async def test_a_list_can_be_repeated_if_the_bank_is_down(desk, bank):
+    bank.error = ConnectionError()
+    with pytest.raises(Unavailable):
+        await desk.call(desk.dave, "OffboardUsers", **BOTH)
+
+
+@pytest.mark.parametrize(
+    ("other", "error"),
+    [
+        ({"name": "olga"}, FailedPrecondition),
+        ({"name": "eve"}, FailedPrecondition),
+        ({"name": "nobody"}, FailedPrecondition),
+        ({"name": "Bob"}, InvalidArgument),
+        ({"name": "amy", "balances": BALANCES, "iban": IBAN[:-1] + "1", "holder": "Amy"}, InvalidArgument),
+    ],
+)
+async def test_a_list_with_staff_or_a_mistake_changes_nothing(desk, other, error):
+    with pytest.raises(error):
+        await desk.call(desk.dave, "OffboardUsers", leavers=[BOB, other], **WHY)
+    assert not await payouts(desk)
+
+
+async def test_a_preview_has_the_balances_and_the_obstacles(desk):
+    await desk.call(desk.dave, "OffboardUser", name="amy", balances=BALANCES, **WHY)
+    leavers = [{"name": name} for name in ("Bob", "amy", "olga", "nobody", "?")]
+    bob, *others = (await desk.call(desk.dave, "PreviewOffboarding", leavers=leavers)).rows
+    assert (bob.leaver, bob.obstacle) == (admin_pb2.Leaver(**BOB), "")
+    assert [bool(row.obstacle) for row in others] == [True] * 4
+
+
+# -- erasure --------------------------------------------------------------------
+
+SENT = {"sent_date": "2090-01-01"}
+SENT_US = int(datetime(2090, 1, 1, tzinfo=UTC).timestamp()) * 1_000_000
+
+
+async def leave_and_enter_a_run(desk, **fields):
+    await desk.call(desk.dave, "OffboardUser", **BOB, **PAYEE, **WHY)
+    [claim] = await payouts(desk)
+    transfer = replace(claim, id="1" * 24, run_id="run", replaces=claim.id, **PAYEE, **fields)
+    await commit(desk, save_payouts([replace(claim, replaced_by=transfer.id), transfer]))
+
+
+async def test_a_leavers_data_is_erased_30_days_after_her_money_was_sent(desk, bank):
+    await leave_and_enter_a_run(desk, **SENT)
+    assert await erase_due(desk.gateway.engine, SENT_US + RETENTION_US - 1)
+    assert await personal_data(desk) == EVERYTHING
+    bank.error = ConnectionError()
+    assert not await erase_due(desk.gateway.engine, SENT_US + RETENTION_US)
+    bank.error = None
+    assert await erase_due(desk.gateway.engine, SENT_US + RETENTION_US)
+    assert not await personal_data(desk)
+
+
+@pytest.mark.parametrize("fields", [{}, SENT | {"returned_date": "2090-01-03"}, SENT | {"is_in_doubt": True}])
+async def test_an_unsettled_payout_keeps_its_data(desk, fields):
+    await leave_and_enter_a_run(desk, **fields)
+    await erase_due(desk.gateway.engine, SENT_US + YEAR_US)
+    assert await personal_data(desk) == EVERYTHING
+
+
+@pytest.mark.parametrize(
+    ("source", "requested_at_us", "is_kept"),
+    [
+        (DestinationSource.MEMBER, 0, False),
+        (DestinationSource.MEMBER, 2, True),
+        (DestinationSource.STAFF, 0, True),
+    ],
+)
+async def test_a_destination_outlasts_its_payout_only_for_a_stall_or_a_new_request(
+    desk, source, requested_at_us, is_kept
+):
+    if source is DestinationSource.STAFF:
+        await desk.gateway.change("bob", merchant={"name": "Stall"})
+    destination = PayoutDestination("bob", IBAN, "Bob", source, 2, "bob", "HDFC", False, requested_at_us)
+    sent = Payout("1" * 24, "run", "bob", "HDFC", 1, 1, withdrawal_id="id", **PAYEE, **SENT)
+    await commit(desk, save_payouts([sent], destinations=[destination]))
+    await erase_due(desk.gateway.engine, SENT_US + RETENTION_US)
+    assert [(payout.iban, payout.holder, payout.is_erased) for payout in await payouts(desk)] == [("", "", True)]
+    assert await personal_data(desk) == (EVERYTHING if is_kept else EVERYTHING - {IBAN})
+
+
+async def test_an_old_plan_is_deleted_and_a_left_out_row_is_erased(desk):
+    runs = [PayoutRun(name, "HDFC", 0, "INR", 1, "dave", 1) for name in ("plan", "started")]
+    runs[1] = replace(runs[1], started_at_us=2)
+    rows = [Payout(str(number) * 24, run.id, "bob", "HDFC", 1, number, **PAYEE) for number, run in enumerate(runs)]
+    await commit(desk, save_payouts([*rows, replace(rows[1], id="2" * 24, left_out=LeftOut.DECLINED)], runs))
+    await erase_due(desk.gateway.engine, PLAN_LIFETIME_US)
+    assert [payout.iban for payout in await payouts(desk)] == ["", IBAN, IBAN]
+    await erase_due(desk.gateway.engine, PLAN_LIFETIME_US + 1)
+    assert [payout.run_id for payout in await payouts(desk)] == ["started"] * 2
+    assert await desk.gateway.engine.query(lambda state: state.store.tables.payouts.runs()) == runs[1:]
+
+
+async def test_the_next_run_pays_a_leaver_without_another_withdrawal(desk):
+    await desk.call(desk.dave, "OffboardUser", **BOB, **PAYEE, **WHY)
+    run = (await desk.call(desk.dave, "PlanPayoutRun", bank="HDFC")).run
+    await desk.call(desk.dave, "StartPayoutRun", run_id=run.id)
+    found = {state_of(payout): payout.iban for payout in await payouts(desk)}
+    assert (found, len(await withdrawals(desk))) == ({PayoutState.REPLACED: "", PayoutState.OPEN: IBAN}, 1)
+    assert not await desk.gateway.users(only_owed=True)
+
+
+async def test_a_list_of_more_members_than_may_read_at_once_leaves(desk, bank):
+    names = [f"m{number}" for number in range(PAGE + 1)]
+    for name in names:
+        await desk.gateway.add(name, accounts=[{"bank": "HDFC"}])
+    await open_accounts(bank.state, dict.fromkeys(names, OPENING_MINOR), "INR", now_us=1)
+    leavers = [{"name": name, "balances": BALANCES} for name in names]
+    assert not (await desk.call(desk.dave, "OffboardUsers", leavers=leavers, **WHY)).left_out
+    assert (await desk.gateway.users(only_owed=True)).keys() == {*names}
