@@ -1,0 +1,91 @@
+"""`cluster user leave`."""
+
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import click
+
+from interbank.money import format_money
+from nodes.common.errors import CommandError
+from orchestrator.cli.money.funding_files import ask
+from orchestrator.cli.options import by_option, folder_option, output_option
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.output.console import Progress, print_result, render_table
+from orchestrator.output.errors import DECLINED, OK
+
+_MEMBERS_PER_CALL = 100
+
+
+@click.command("leave")
+@click.argument("names", nargs=-1)
+@click.option(
+    "--list",
+    "file",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="A CSV file with a user name in each row, optionally followed by an IBAN and its holder.",
+)
+@click.option("--encoding", default="", metavar="NAME", help="The file's character encoding, if it is not UTF-8.")
+@click.option("--reason", required=True, help="The reason for this change. It is recorded permanently.")
+@click.option("--dry-run", is_flag=True, help="Show the balances and the obstacles, but change nothing.")
+@click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+@by_option
+@output_option
+@folder_option
+def user_leave(
+    *, names: tuple[str, ...], file: Path | None, output: str, folder: ClusterFolder, **options: Any
+) -> None:
+    """Let up to 1,000 members leave.
+
+    The command shows their balances, and asks before it withdraws them, closes the accounts and disables the
+    logins. The next payout run for members pays the money. If the command is interrupted, repeat it.
+
+    The exit code is 3 if a member is left out, for example because her account is frozen.
+
+    \b
+    Examples:
+      cluster user leave m4821 --reason "membership ended"
+      cluster user leave --list graduates.csv --reason graduated
+    """
+    from interbank.v1 import admin_pb2 as pb
+    from nodes.spreadsheets.leavers_file import UnreadableList, read_leavers
+    from orchestrator.admin.client import connect_gateway
+    from orchestrator.admin.registry.users import confirm, require_running
+    from orchestrator.config.cluster_yaml import load_config
+
+    if bool(names) == bool(file):
+        raise click.UsageError("give either the members' user names or --list")
+    try:
+        listed = read_leavers(file.read_bytes(), options["encoding"]) if file else []
+    except UnreadableList as error:
+        raise CommandError(f"{file}, {error}") from None
+    query = pb.PreviewOffboardingRequest(leavers=listed or [pb.Leaver(name=name) for name in names])
+    require_running(config := load_config(folder.config))
+    money = partial(format_money, currency=config.currency)
+    with connect_gateway(config) as gateway:
+        rows = gateway.preview_offboarding(query).rows
+        left_out = {row.leaver.name: row.obstacle for row in rows if row.obstacle}
+        ready = [row for row in rows if not row.obstacle]
+        amounts = {row.leaver.name: sum(each.amount_minor for each in row.leaver.balances) for row in ready}
+        table = [[row.leaver.name, money(amounts[row.leaver.name]), row.destination] for row in ready]
+        if ready:
+            click.echo("\n".join(render_table([["NAME", "BALANCE", "PAYOUT"], *table])), err=True)
+        if options["dry_run"]:
+            ready = []
+        if ready and not options["yes"]:
+            ask(f"Let {len(ready):,} of {len(rows):,} leave, and withdraw {money(sum(amounts.values()))}?")
+        why = {"actor": options["actor"], "reason": options["reason"], "idempotency_key": uuid4().hex}
+        with Progress(len(ready)) as progress:
+            for start in range(0, len(ready), _MEMBERS_PER_CALL):
+                progress.update(f"{start:,} of {len(ready):,} members are done", start)
+                leavers = [row.leaver for row in ready[start : start + _MEMBERS_PER_CALL]]
+                report = confirm(partial(gateway.offboard_users, pb.OffboardUsersRequest(leavers=leavers, **why)))
+                left_out |= {each.name: each.obstacle for each in report.left_out}
+    left = [row.leaver.name for row in ready if row.leaver.name not in left_out]
+    withdrawn_minor = sum(amounts[name] for name in left)
+    lines = [f"{name} is left out: {obstacle}" for name, obstacle in left_out.items()]
+    lines.append(f"left: {len(left):,} of {len(rows):,}, with {money(withdrawn_minor)} to pay out")
+    print_result(output, "\n".join(lines), left=left, left_out=left_out, withdrawn_minor=withdrawn_minor)
+    sys.exit(DECLINED if left_out else OK)
