@@ -267,9 +267,13 @@ class _RemoteReader:
         self._patience_s = _PATIENCE_CALLS * deadlines.slow_call_s
         self._patience_s += _PATIENCE_PER_DECISION_S * snapshot.head.last_sequence
         request = pb.ReadSnapshotRequest(snapshot_number=snapshot.snapshot_number, include_passwords=passwords)
+        (after := request.payouts_after).SetInParent()
         while request.start or not self.state:
             response = self._call(client.read_state, request)
-            self.state.append(self._decode(response.page, StatePage))
+            self.state.append(page := self._decode(response.page, StatePage))
+            after.payout_id = page.payouts[-1].id if page.payouts else after.payout_id
+            after.run_id = page.payout_runs[-1].id if page.payout_runs else after.run_id
+            after.user = page.payout_destinations[-1].user if page.payout_destinations else after.user
             request.start = response.next_start
 
     def verify_file(self) -> None:
@@ -332,6 +336,9 @@ class _RemoteReader:
             bank_transfers=[*{row.id: row for page in state for row in page.bank_transfers}.values()],
             real_accounts=[row for page in state for row in page.real_accounts],
             corrections=[*{row.id: row for page in state for row in page.corrections}.values()],
+            payouts=[row for page in state for row in page.payouts],
+            payout_runs=[row for page in state for row in page.payout_runs],
+            payout_destinations=[row for page in state for row in page.payout_destinations],
             count=self.count,
             find_earlier=self._find_earlier,
         )

@@ -22,6 +22,7 @@ from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import audit_pb2_grpc
 from interbank.v1.bank_pb2 import BankSnapshot
 from nodes.core.closed_loop.bank_transfers import BankTransfer
+from nodes.core.closed_loop.payouts import Payout, PayoutDestination, PayoutRun
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.heuristic import Resolution
 from nodes.core.history.records import CHAIN_PAGE, RECORDS_PAGE, Recovery, RegisteredFile, SummaryPage
@@ -80,6 +81,9 @@ class StatePage(Record, frozen=True):
     bank_transfers: Sequence[BankTransfer] = ()
     real_accounts: Sequence[RealAccount] = ()
     corrections: Sequence[Correction] = ()
+    payouts: Sequence[Payout] = ()
+    payout_runs: Sequence[PayoutRun] = ()
+    payout_destinations: Sequence[PayoutDestination] = ()
 
 
 class SnapshotExpired(Exception):
@@ -166,6 +170,9 @@ class GatewayAuditService(_AuditService[GatewayStore]):
             return await self._verify(request.verify_from)
         if request.HasField("summaries_after"):
             return await self._read_summaries(request.summaries_after)
+        after = request.payouts_after
+        if "\0" in after.payout_id + after.run_id + after.user:  # PostgreSQL would reject the statement.
+            raise invalid_fields(("payouts_after", "must be the keys of the last rows that were returned"))
         start, rows = min(request.start, EPOCH_MAX), slice(request.start, request.start + RECORDS_PAGE)
         first_window = request.start // RECORDS_PAGE * _WINDOWS_PAGE
         first_endpoint = start // RECORDS_PAGE * _ENDPOINTS_PAGE
@@ -176,6 +183,7 @@ class GatewayAuditService(_AuditService[GatewayStore]):
             real_accounts = store.tables.real_accounts
             accounts = await real_accounts.read_rows() if request.include_passwords else []
             corrections = [row for account in accounts for row in await real_accounts.corrections(account.iban)]
+            payouts, runs, destinations = await _read_payouts(store, request)
             return StatePage(
                 contradictions=(await store.contradictions())[rows],
                 resolutions=(await store.resolutions())[rows],
@@ -197,6 +205,9 @@ class GatewayAuditService(_AuditService[GatewayStore]):
                 else [],
                 real_accounts=accounts[rows],
                 corrections=corrections[rows],
+                payouts=payouts,
+                payout_runs=runs,
+                payout_destinations=destinations,
             )
 
         if request.include_passwords:
@@ -295,3 +306,17 @@ def _page_range(request: pb.ReadRecordsRequest | pb.ReadChainRequest, size: int 
     """Clamp a requested range (after, until] to one page, and to signed 64-bit integers."""
     after = min(request.after, EPOCH_MAX)
     return after, min(request.until, after + size, EPOCH_MAX)
+
+
+async def _read_payouts(
+    store: GatewayStore, request: pb.ReadSnapshotRequest
+) -> tuple[list[Payout], list[PayoutRun], list[PayoutDestination]]:
+    """Return the next page of each table of payouts. Rows can be deleted, so an offset could skip some."""
+    if not (request.include_passwords and request.HasField("payouts_after")):
+        return [], [], []
+    reader, after = store.tables.payouts, request.payouts_after
+    return (
+        await reader.payouts_after(after.payout_id, RECORDS_PAGE),
+        await reader.runs_after(after.run_id, RECORDS_PAGE),
+        await reader.destinations(after.user, RECORDS_PAGE),
+    )

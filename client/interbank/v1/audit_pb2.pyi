@@ -39,6 +39,7 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
     VERIFY_FROM_FIELD_NUMBER: builtins.int
     CREATE_FIELD_NUMBER: builtins.int
     SUMMARIES_AFTER_FIELD_NUMBER: builtins.int
+    PAYOUTS_AFTER_FIELD_NUMBER: builtins.int
     snapshot_number: builtins.int
     """The number of a snapshot that was created with `retain_state`. A bank retains its three most recent such
     snapshots. The gateway ignores this field.
@@ -64,6 +65,12 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
         sums from which statements are computed, beginning after this row. Banks ignore this field.
         """
 
+    @property
+    def payouts_after(self) -> Global___PayoutKeys:
+        """If this and `include_passwords` are set, the gateway also returns the records of payouts that follow these
+        keys. Banks ignore this field.
+        """
+
     def __init__(
         self,
         *,
@@ -73,11 +80,38 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
         verify_from: builtins.int = ...,
         create: builtins.bool = ...,
         summaries_after: Global___TurnoverKey | None = ...,
+        payouts_after: Global___PayoutKeys | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["summaries_after", b"summaries_after"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["create", b"create", "include_passwords", b"include_passwords", "snapshot_number", b"snapshot_number", "start", b"start", "summaries_after", b"summaries_after", "verify_from", b"verify_from"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["payouts_after", b"payouts_after", "summaries_after", b"summaries_after"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["create", b"create", "include_passwords", b"include_passwords", "payouts_after", b"payouts_after", "snapshot_number", b"snapshot_number", "start", b"start", "summaries_after", b"summaries_after", "verify_from", b"verify_from"]) -> None: ...
 
 Global___ReadSnapshotRequest: typing_extensions.TypeAlias = ReadSnapshotRequest
+
+@typing.final
+class PayoutKeys(google.protobuf.message.Message):
+    """The keys of the last records of payouts that the earlier pages have returned. Each is empty at first."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAYOUT_ID_FIELD_NUMBER: builtins.int
+    RUN_ID_FIELD_NUMBER: builtins.int
+    USER_FIELD_NUMBER: builtins.int
+    payout_id: builtins.str
+    """The ID of the last payout."""
+    run_id: builtins.str
+    """The ID of the last payout run."""
+    user: builtins.str
+    """The user of the last payout destination."""
+    def __init__(
+        self,
+        *,
+        payout_id: builtins.str = ...,
+        run_id: builtins.str = ...,
+        user: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["payout_id", b"payout_id", "run_id", b"run_id", "user", b"user"]) -> None: ...
+
+Global___PayoutKeys: typing_extensions.TypeAlias = PayoutKeys
 
 @typing.final
 class TurnoverKey(google.protobuf.message.Message):

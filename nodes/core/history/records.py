@@ -16,6 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from nodes.core.closed_loop.bank_transfers import BankTransfer
+from nodes.core.closed_loop.payouts import Payout, PayoutDestination, PayoutRun
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.heuristic import Resolution
 from nodes.core.history.hash_chain import HASH_BYTES, ChainHead, PeerCheckpoint, genesis_head
@@ -239,6 +240,9 @@ class GatewayRecords(Struct, frozen=True):
     bank_transfers: Sequence[BankTransfer] = ()
     real_accounts: Sequence[RealAccount] = ()
     corrections: Sequence[Correction] = ()
+    payouts: Sequence[Payout] = ()
+    payout_runs: Sequence[PayoutRun] = ()
+    payout_destinations: Sequence[PayoutDestination] = ()
     position: LogPosition = LogPosition()
     """The database's position in the commit log.
 

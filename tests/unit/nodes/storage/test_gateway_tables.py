@@ -6,10 +6,12 @@ from msgspec import ValidationError
 from msgspec.structs import replace
 
 from nodes.core.closed_loop.bank_transfers import Disposition, StatementEntry, derive_legacy_records
+from nodes.core.closed_loop.payouts import DestinationSource, Payout, PayoutDestination, PayoutRun, PayoutState
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.storage import database_at
+from nodes.storage.copy import copy_gateway
 from nodes.storage.gateway_changes import RowChange
-from nodes.storage.gateway_tables import TABLES, save_bank_transfers, with_types
+from nodes.storage.gateway_tables import TABLES, save_bank_transfers, save_payouts, with_serial, with_types
 from nodes.storage.sqlite import migrate
 
 THE_CHAIN = {"decision", "chain_entry", "peer_checkpoint"}
@@ -62,3 +64,33 @@ async def test_a_real_account_is_stored_and_is_read_for_a_backup(kind, request, 
         postgres.sql(f"DROP TABLE real_account, correction; ALTER TABLE bank_transfer {drops}", location)
         with database.read_gateway() as records:
             assert (legacy in records.bank_transfers, records.real_accounts) == (True, ())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+async def test_payouts_are_found_and_copied_and_leave_no_iban_in_the_recent_commits(kind, request, tmp_path):
+    is_postgres = kind == "postgres"
+    location = request.getfixturevalue("postgres").create_database("gateway") if is_postgres else tmp_path / "a.db"
+    payout = Payout("id", "run", "bob", "UNI", 5, 1, "DE02", "Bob Roe", withdrawal_id="w", withdrawn_sequence=7)
+    run = PayoutRun("run", "UNI", 3, "EUR", 1, "dave")
+    destination = PayoutDestination("bob", "DE02", "Bob Roe", DestinationSource.MEMBER, 1, "bob", "UNI")
+    changes = with_serial(save_payouts([payout], [run], [destination]), 1, 1)
+    [[payout], _, _, [recent]] = [change.rows for change in changes.rows]
+    assert (b"DE02" in recent.changes, b"Roe" in recent.changes) == (False, False)
+    async with await database_at(location).open_gateway() as store:
+        await store.commit(changes)
+        reader = store.tables.payouts
+        [logged] = await store.tables.read_recent(0, await store.tables.position())
+        assert [change.rows for change in logged] == [[payout], [run], [destination]]
+        assert await reader.of_users(["bob"]) == await reader.of_withdrawals([7]) == [payout]
+        assert await reader.in_states([PayoutState.OPEN]) == await reader.unerased("", 1) == [payout]
+        assert (await reader.runs(), await reader.totals("run")) == ([run], {PayoutState.OPEN: (1, 5)})
+    with database_at(location).read_gateway() as records:
+        async with await (copy := database_at(tmp_path / "copy.db")).open_gateway() as store:
+            await copy_gateway(records, store)
+    with copy.read_gateway() as records:
+        assert (records.payouts, records.payout_runs, records.payout_destinations) == (
+            [payout],
+            [run],
+            [destination],
+        )
