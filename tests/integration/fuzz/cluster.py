@@ -52,6 +52,7 @@ from interbank.v1 import (
     operator_pb2_grpc,
     passkey_pb2_grpc,
     payment_pb2_grpc,
+    payout_pb2_grpc,
     proposal_pb2_grpc,
     reconciliation_pb2_grpc,
     registry_pb2_grpc,
@@ -101,6 +102,7 @@ from nodes.gateway.services.operations.service import OperatorService
 from nodes.gateway.services.payments.files import FileService
 from nodes.gateway.services.payments.service import PaymentService
 from nodes.gateway.services.payments.submitter import Submitter
+from nodes.gateway.services.payouts.service import PayoutService
 from nodes.gateway.services.proposals.gate import ApprovalGate
 from nodes.gateway.services.proposals.service import ProposalService
 from nodes.gateway.services.reconciliation.service import ReconciliationService
@@ -185,6 +187,7 @@ SERVICES = {
         "interbank.v1.ApiKeyAdminService",
         "interbank.v1.BankStatementService",
         "interbank.v1.ReconciliationService",
+        "interbank.v1.PayoutService",
         "interbank.v1.CheckoutService",
         "interbank.v1.FeedService",
         "interbank.v1.FileService",
@@ -645,6 +648,8 @@ class FuzzCluster:
         bank_statement_pb2_grpc.add_BankStatementServiceServicer_to_server(statements, services)
         reconciliation = ReconciliationService(self.gateway, "INR")
         reconciliation_pb2_grpc.add_ReconciliationServiceServicer_to_server(reconciliation, services)
+        payouts = PayoutService(self.gateway, audit_log, self.access, submitter)
+        payout_pb2_grpc.add_PayoutServiceServicer_to_server(payouts, services)
         settlement = SettlementService(self.gateway, audit_log, submitter)
         settlement_pb2_grpc.add_SettlementServiceServicer_to_server(settlement, services)
         servicers = (
@@ -658,6 +663,7 @@ class FuzzCluster:
             webhooks,
             operator,
             statements,
+            payouts,
             settlement,
         )
         self.proposals = ProposalService(self.gateway, audit_log, self.access, servicers, b"secret")

@@ -24,7 +24,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 
 from interbank.names import PeerKind
-from interbank.v1 import bank_pb2, checkout_pb2, payment_pb2, registry_pb2
+from interbank.v1 import bank_pb2, checkout_pb2, payment_pb2, payout_pb2, registry_pb2
 from nodes.core.models import DecisionMessage
 from tests.integration.security.target import (
     CODE,
@@ -261,6 +261,12 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
     *(
         (f"{name} calls {rpc}", call(f"FundingService/{rpc}", kind, name), CODE.PERMISSION_DENIED)
         for rpc in ("PreviewBatch", "RunBatch")
+        for kind, name in ((CLIENT, "shell"), (BANK, "HDFC"))
+    ),
+    *(
+        (f"{name} calls {rpc}", call(f"PayoutService/{rpc}", kind, name), CODE.PERMISSION_DENIED)
+        for rpc in payout_pb2.DESCRIPTOR.services_by_name["PayoutService"].methods_by_name
+        if rpc not in ("GetPayoutStatus", "RequestPayout", "CancelPayoutRequest")  # These need a member's session.
         for kind, name in ((CLIENT, "shell"), (BANK, "HDFC"))
     ),
     *(

@@ -1,0 +1,49 @@
+"""Valid requests of PayoutService, and the records that they need."""
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from nodes.common.clock import clock
+from nodes.core.closed_loop.payouts import DestinationSource, Payout, PayoutDestination, PayoutRun, new_payout_id
+from nodes.gateway.services.payouts.pain import digest_file, write_file
+from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.gateway_tables import save_payouts
+
+_PLANNED, _SEALED, _OWED = (new_payout_id(bytes([number]) * 12) for number in (1, 2, 3))
+_PAYEE = {"iban": "DE02120300000000202051", "holder": "Bob Roe", "bank": "HDFC"}
+_BY_STAFF = {"actor": "priya", "reason": "why"}
+
+OF_MEMBERS = "GetPayoutStatus", "RequestPayout", "CancelPayoutRequest"
+REQUESTS: dict[str, dict[str, Any]] = {
+    "GetPayoutStatus": {},
+    "RequestPayout": _PAYEE | {"password": "alice123"},
+    "CancelPayoutRequest": {},
+    "GetPayoutDestination": {"user": "bob"},
+    "SetPayoutDestination": _PAYEE | _BY_STAFF | {"user": "alice"},
+    "PreviewPayoutRun": {"bank": "HDFC", "excluded_accounts": ["alice@HDFC"]},
+    "PlanPayoutRun": {"bank": "HDFC", "excluded_accounts": ["alice@HDFC"], "actor": "priya"},
+    "StartPayoutRun": {"run_id": _PLANNED, "actor": "priya"},
+    "ListPayoutRuns": {},
+    "GetPayoutRun": {"run_id": _SEALED},
+    "ListPayouts": {"run_id": _SEALED, "user": "bob", "states": ["PAYOUT_STATE_OPEN"]},
+    "DownloadPayoutFile": {"run_id": _SEALED, "actor": "priya"},
+    "RecordShipment": {"timeline": 1, "serial": 1},
+    "ResolvePayouts": _BY_STAFF | {"payout_ids": [_SEALED], "resolution": "PAYOUT_RESOLUTION_PAID_BY_HAND"},
+}
+
+
+def make_records() -> GatewayChanges:
+    """Return a started run, a sealed one and an owed payout for bob. Each run shares its payout's ID."""
+    now_us, iban, holder = clock.now_us(), _PAYEE["iban"], _PAYEE["holder"]
+    request = PayoutDestination(
+        "bob", iban, holder, DestinationSource.MEMBER, now_us, "bob", "HDFC", False, now_us
+    )
+    planned = Payout(_PLANNED, _PLANNED, "bob", "HDFC", 1, now_us, iban, holder, requested_at_us=now_us)
+    paid = replace(planned, id=_SEALED, run_id=_SEALED, withdrawal_id="paid")
+    owed = Payout(_OWED, "", "bob", "HDFC", 1, now_us, withdrawal_id="owed")
+    plan = PayoutRun(_PLANNED, "HDFC", 0, "INR", now_us, "priya", 1, started_at_us=now_us)
+    sealed = replace(plan, id=_SEALED, currency="EUR", sealed_at_us=now_us, message_id="RUN", pain_version="09")
+    sealed = replace(sealed, debtor_iban="DE89370400440532013000")
+    sealed = replace(sealed, file_digest=digest_file(write_file(sealed, [paid])))
+    return save_payouts([planned, paid, owed], [plan, sealed], [request])

@@ -1,0 +1,85 @@
+"""What an approver is warned of, and the IDs by which a payout is found again."""
+
+from collections import Counter
+from uuid import uuid4
+
+import pytest
+from msgspec.structs import replace
+
+from nodes.core.closed_loop import payout_plans as rules
+from nodes.core.closed_loop import payouts as records
+from nodes.core.closed_loop.payouts import DestinationSource, LeftOut, Note, Payout, PayoutDestination, PayoutRun
+from nodes.core.models import Kind
+from nodes.core.roles import Role
+from nodes.core.users.registry import Merchant, User
+
+MEMBERS = PayoutRun("run", "HDFC", 0, "EUR", 100, "dave", pain_version="09")
+STALLS = replace(MEMBERS, window=1)
+ANN = User("ann", Role.CUSTOMER, "password", "credentials")
+OWN = PayoutDestination("ann", "DE1", "Ann Roe", DestinationSource.MEMBER, 50, "ann", "HDFC", requested_at_us=50)
+BY_DAVE = replace(OWN, source=DestinationSource.STAFF, set_by="dave", requested_at_us=0)
+CLAIM = Payout("new", "run", "ann", "HDFC", 10, 100)
+SENT = replace(CLAIM, id="old", iban="DE2", created_at_us=40, sent_date="2027-01-01")
+
+
+@pytest.mark.parametrize(
+    ("run", "destination", "earlier", "notes"),
+    [
+        (MEMBERS, OWN, [], 0),
+        (MEMBERS, replace(OWN, holder="Roe, Ann Mary"), [], 0),
+        (MEMBERS, replace(OWN, holder="Mallory Roe"), [], Note.OTHER_HOLDER),
+        (MEMBERS, replace(OWN, holder="Ann Roé"), [], Note.TRANSLITERATED),
+        (MEMBERS, replace(OWN, is_changed=True), [], Note.CHANGED_IBAN),
+        (MEMBERS, OWN, [SENT], Note.CHANGED_IBAN),
+        (STALLS, BY_DAVE, [], Note.SET_BY_PROPOSER),
+        (STALLS, BY_DAVE, [replace(SENT, iban="DE1", created_at_us=60)], 0),
+        (STALLS, BY_DAVE, [replace(CLAIM, iban="DE1", created_at_us=60)], Note.SET_BY_PROPOSER),
+    ],
+)
+def test_a_destination_is_unusual_until_the_bank_has_sent_money_to_it(run, destination, earlier, notes):
+    payee = rules.Payee(ANN, destination, earlier)
+    assert rules.find_notes(run, rules.address(run, CLAIM, payee), payee, "Ann Roe", Counter()) == notes
+
+
+@pytest.mark.parametrize(
+    ("run", "user", "destination", "reason"),
+    [
+        (MEMBERS, ANN, OWN, LeftOut.NONE),
+        (MEMBERS, replace(ANN, secured_at_us=60), OWN, LeftOut.REQUEST_ENDED),
+        (MEMBERS, ANN, replace(OWN, bank="ICICI"), LeftOut.REQUEST_ENDED),
+        (STALLS, ANN, BY_DAVE, LeftOut.NONE),
+        (STALLS, ANN, OWN, LeftOut.NO_IBAN),
+        (replace(STALLS, pain_version=""), ANN, None, LeftOut.NONE),
+        (STALLS, replace(ANN, merchant=Merchant("Desk", is_cashier=True)), BY_DAVE, LeftOut.CASHIER),
+    ],
+)
+def test_only_the_right_kind_of_destination_is_paid(run, user, destination, reason):
+    payee = rules.Payee(user, destination, [])
+    assert rules.find_obstacle(run, rules.address(run, CLAIM, payee), payee, ()) is reason
+
+
+def test_a_large_amount_comes_first_and_a_full_run_leaves_out_the_newest_request(monkeypatch):
+    monkeypatch.setattr(rules, "PAYOUTS_MAX", 3)
+    amounts = {"ann": 10, "ben": 100, "zoe": 101, "cat": 10}
+    plan = rules.finish_plan([replace(CLAIM, user=user, amount_minor=minor) for user, minor in amounts.items()])
+    assert [(it.user, it.notes, it.left_out) for it in plan] == [
+        ("zoe", Note.LARGE_AMOUNT, 0),
+        ("ann", 0, 0),
+        ("ben", 0, 0),
+        ("cat", 0, LeftOut.RUN_FULL),
+    ]
+
+
+def test_activating_a_login_is_not_a_change_but_resetting_it_is():
+    invited = replace(ANN, password_digest="", activation=object())
+    assert not rules.has_replaced_login([invited, ANN])
+    assert rules.has_replaced_login([invited, ANN, replace(ANN, password_digest="another")])
+
+
+def test_a_payout_is_found_from_its_payment_ids_and_from_a_wrapped_reference():
+    payout_id = records.new_payout_id(uuid4().bytes)
+    withdrawal, deposit = (records.first_payment_id(payout_id, kind) for kind in (Kind.WITHDRAWAL, Kind.DEPOSIT))
+    assert (records.payout_id_of(withdrawal), records.payout_id_of(deposit)) == (payout_id, "")
+    assert not records.payout_id_of(uuid4().bytes[:12] + withdrawal[12:])
+    reference = records.end_to_end_id(payout_id)
+    assert records.find_payout_id(f"Return of {reference[:20]} {reference[20:].lower()}, AC04") == payout_id
