@@ -24,7 +24,7 @@ from nodes.gateway.services.bulk_funding.payouts import find_owed, payout_lock
 from nodes.gateway.services.payouts.pain import digest_file, write_file
 from nodes.gateway.services.payouts.records import PAGE, load_payees, load_started_runs, read_payouts, require_run
 from nodes.gateway.services.proposals.action import after_first_commit
-from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, Unavailable
+from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, RpcError, Unavailable
 from nodes.storage.copy import pages
 from nodes.storage.gateway_tables import save_payouts
 
@@ -66,9 +66,10 @@ async def start_run(engine: PaymentEngine, funder: Funder, run_id: str, actor: s
                 advance = partial(_advance, run, page, owed_minor)
                 try:
                     await funder.order_payouts(Kind.WITHDRAWAL, await engine.query(advance), reason, actor)
-                finally:
-                    is_left = bool(await engine.query(advance))
-                if is_left:
+                except RpcError:  # A cancelled call must not wait for the engine, which may have stopped.
+                    await engine.query(advance)
+                    raise
+                if await engine.query(advance):
                     raise Unavailable(f"{run.bank} is unavailable", retry_after_s=RETRY_AFTER_S)
             await _seal(engine, run)
 
