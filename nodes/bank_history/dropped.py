@@ -13,6 +13,7 @@ from interbank.csv_writer import Amount, CsvWriter, Row
 from interbank.names import format_transaction_id
 from interbank.sanitize import escape_unprintable
 from nodes.common.platform import fsync, fsync_directory
+from nodes.core.closed_loop.payouts import payout_id_of
 from nodes.core.kinds import GATEWAY_ONLY, TRANSFERS
 from nodes.core.ledger import Entry, counterparty_bank
 from nodes.core.models import THE_BANK, UNKNOWN_USER, Decision, IdempotencyKey, Kind, Outcome, Transaction
@@ -64,6 +65,7 @@ class DroppedSummary(Struct):
     kinds: dict[str, DroppedKind] = {}
     """The transactions, by the lower-case name of their kind."""
     payouts: list[DroppedTransfer] = []
+    """The withdrawals, except for those whose payouts have records (`nodes.recovery.payouts`)."""
     balances: dict[str, int] = {}
     """The balance after the recovery, in minor units, of each account in ``payouts`` that could be read."""
     settlements: list[DroppedTransfer] = []
@@ -81,7 +83,7 @@ class DroppedSummary(Struct):
             self.currency, moved_minor = posting.currency, abs(posting.amount_minor)
             kind = self.kinds.setdefault(posting.kind.name.lower(), DroppedKind())
             kind.count, kind.total_minor = kind.count + 1, kind.total_minor + moved_minor
-            if posting.kind is Kind.WITHDRAWAL:
+            if posting.kind is Kind.WITHDRAWAL and not payout_id_of(posting.key[0]):
                 self.payouts.append(
                     DroppedTransfer(posting.counterparty, posting.account, moved_minor, posting.at_us)
                 )

@@ -26,6 +26,7 @@ from nodes.recovery.access import end_sessions
 from nodes.recovery.bank_transfers import reopen_bank_transfers
 from nodes.recovery.copies import Copy
 from nodes.recovery.manifest import Backup
+from nodes.recovery.payouts import Doubt, doubt_lost_payouts, list_doubts, trace_dropped
 from nodes.recovery.replay import Heads, TrustedLog, next_timeline, raise_epoch, replay_log
 from nodes.recovery.rescue import BuildTrial, Rescue
 from nodes.recovery.survey import Ledger, abandoned, examine_authentic_logs, find_proven_loss
@@ -80,6 +81,7 @@ class GatewayRecoveryResult(Struct, kw_only=True):
     windows: dict[int, bool] = {}
     """Maps the number of each settlement window that replaces lost windows to whether it is settled."""
     without_password: list[str] = []
+    payouts_in_doubt: list[Doubt] = []
 
 
 class Start(Struct):
@@ -213,6 +215,9 @@ async def complete_history(
     result.without_password = await end_sessions(store, order.actor)
     if result.losses or not heads.are_in_place:  # Nothing shows that a shipped copy of the log is complete.
         await record_truncation(store, store, order.ordered_at_us, result.ends_at_us)
+        dropped, copied = trace_dropped(rescue.dropped_postings()), start.copied.head.last_sequence
+        await doubt_lost_payouts(store, copied, dropped, witnesses.ledgers, result.ends_at_us)
+        result.payouts_in_doubt = await list_doubts(store)
 
     # A new timeline makes the gateway write its whole log again, which is needless if the old one can continue.
     is_intact = start.log and not any(log.fault is LogFault.DAMAGED for log in start.logs)

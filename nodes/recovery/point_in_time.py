@@ -24,12 +24,14 @@ from interbank.money import format_money
 from interbank.v1.webhook_pb2 import Grant
 from nodes.common.local_time import format_with_offset
 from nodes.common.progress import Progress
+from nodes.core.closed_loop.payout_resolutions import needs_freeze
+from nodes.core.closed_loop.payouts import PayoutState, payout_id_of
 from nodes.core.history.hash_chain import ChainHead, HashChain
 from nodes.core.history.records import RECORDS_PAGE, LogPosition, RegisteredFile
 from nodes.core.history.replay import RecoveryError
 from nodes.core.history.step_back import Repair, list_repairs, reserve_name, take_settings_back, take_user_back
 from nodes.core.kinds import CUSTOMER_TRANSFERS, FOLLOW_ONS, GATEWAY_ONLY, MANDATE_ENDINGS, STATUS_CHANGES
-from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, new_gateway_id
+from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, Outcome, Reason, new_gateway_id
 from nodes.core.process_names import GATEWAY
 from nodes.core.roles import Role
 from nodes.core.settlement import Debt
@@ -45,12 +47,15 @@ from nodes.core.users.registry import (
 )
 from nodes.core.users.webhooks import Endpoint
 from nodes.gateway.batch import begin_epoch
+from nodes.gateway.services.bulk_funding.attempts import Series, load_series
 from nodes.gateway.services.events.webhooks import explain_ended_grant
 from nodes.gateway.services.member_banks.retirement import find_obligations
+from nodes.gateway.services.payouts.resolutions import find_status_change, status_change
 from nodes.recovery.access import end_sessions, page_users
 from nodes.recovery.bank_transfers import take_bank_transfers_back
 from nodes.recovery.gateway import WENT_BACK_NOTE, GatewayRecovery, read_action_times, read_time, record_gateway
 from nodes.recovery.manifest import Backup
+from nodes.recovery.payouts import Doubt, list_doubts, take_payouts_back
 from nodes.recovery.replay import next_timeline, raise_epoch
 from nodes.recovery.truncation import record_truncation
 from nodes.storage.copy import current_totals
@@ -112,6 +117,7 @@ class StepBack(Struct, kw_only=True):
     """The earliest booking date of those transfers, which is usually days before they were recorded."""
     undismissed: list[str] = []
     """The amount and the booking date of each bank transfer whose dismissal is undone."""
+    payouts_in_doubt: list[Doubt] = []
 
     def note(self, repair: Repair, name: str) -> None:
         """Add a user or an account to ``repairs``."""
@@ -209,7 +215,7 @@ async def step_back(
     at_us = saved_at_us if to_us == END_OF_BACKUP else to_us
     for table, rule in TABLE_RULES.items():
         if not isinstance(rule, Source):
-            await rule(_Histories(store, latest, at_us, saved_at_us, order, result), table)
+            await rule(_Histories(store, latest, at_us, end.last_sequence, saved_at_us, order, result), table)
     await end_sessions(store, order.actor)
     result.repairs = {repair: sorted({*result.repairs[repair]}) for repair in Repair if repair in result.repairs}
     note = RegistryWrites(notes={WENT_BACK_NOTE: str((await store.tables.position()).epoch)})
@@ -273,13 +279,8 @@ async def _repeat_withdrawals(store: GatewayStore, latest: GatewayStore, after: 
 
 
 async def _is_frozen(store: GatewayStore, user: str, bank: str) -> bool:
-    before = (await store.chain_head()).last_sequence + 1
-    while page := await store.history(user, before, RECORDS_PAGE):
-        for transaction in (decision.transaction for decision in page if decision.is_committed):
-            if transaction.kind in STATUS_CHANGES and transaction.payer_bank == bank:
-                return transaction.kind is Kind.FREEZE
-        before = page[-1].sequence
-    return False
+    last = await find_status_change(store, user, bank, (await store.chain_head()).last_sequence + 1)
+    return bool(last and last.kind is Kind.FREEZE)
 
 
 async def _append(store: GatewayStore, withdrawals: Collection[Decision], result: StepBack) -> None:
@@ -377,6 +378,8 @@ class _Histories(NamedTuple):
     store: GatewayStore
     latest: GatewayStore
     at_us: int
+    sequence: int
+    """The last decision before ``at_us``."""
     saved_at_us: int
     order: GatewayRecovery
     result: StepBack
@@ -443,6 +446,36 @@ async def _take_transfers_back(back: _Histories, table: str) -> None:
         back.result.transfers_known_until_us = back.saved_at_us if back.saved_at_us <= back.at_us else 0
 
 
+async def _take_payouts_back(back: _Histories, _: str) -> None:
+    store, result = back.store, back.result
+    for user in await take_payouts_back(store, back.latest, back.at_us, back.sequence):
+        result.note(Repair.PAYOUT_DESTINATION, user)
+    result.payouts_in_doubt = await list_doubts(store)
+    doubts = await store.tables.payouts.in_states([PayoutState.IN_DOUBT])
+    closed, frozen, freezes = {*result.repairs.get(Repair.ACCOUNT_CLOSED, ())}, set[str](), list[Decision]()
+    last_sequence, now_us = (await store.chain_head()).last_sequence, time.time_ns() // 1000
+    for account, payout in {payout.account: payout for payout in doubts if needs_freeze(payout)}.items():
+        user = (await store.registry.load_users([payout.user])).get(payout.user)
+        pending = (await store.registry.load_pending([payout.user])).get(payout.user, ())
+        if not (user and user.account_at(payout.bank)) or payout.bank in pending:
+            continue
+        # The freeze that stands for a later closure must not keep a leaver's payout from being withdrawn again.
+        before = 1 + (back.sequence if account in closed else last_sequence)
+        last = await find_status_change(store, payout.user, payout.bank, before)
+        is_own = bool(last and payout_id_of(last.payment_id, Kind.FREEZE))
+        if not last or last.kind is Kind.UNFREEZE or (is_own and account in closed):
+            await load_series(store, [series := Series.of_payout(payout.id, Kind.FREEZE)])
+            freeze = status_change(payout, Kind.FREEZE, series.next_id(), result.currency, back.order.actor)
+            freezes.append(Decision(0, 0, freeze, Outcome.COMMITTED, Reason.NONE, now_us, now_us))
+            frozen.add(account)
+        elif is_own:
+            frozen.add(account)
+    await _append(store, freezes, result)
+    for repair in Repair.ACCOUNT_FROZEN, Repair.ACCOUNT_CLOSED:  # Their advice would lift these freezes.
+        if others := [account for account in result.repairs.pop(repair, ()) if account not in frozen]:
+            result.repairs[repair] = others
+
+
 async def _add_truncation(back: _Histories, _: str) -> None:
     await record_truncation(back.store, back.latest, back.order.ordered_at_us, back.result.ends_at_us)
 
@@ -475,7 +508,8 @@ TABLE_RULES: Mapping[str, Source | Callable[[_Histories, str], Awaitable[None]]]
     WEBHOOK_ENDPOINT: _take_endpoints_back,
     **dict.fromkeys((REAL_ACCOUNT, CORRECTION), _keep_if_saved_in_time),
     BANK_TRANSFER: _take_transfers_back,
-    **dict.fromkeys((PAYOUT_DESTINATION, PAYOUT_RUN, PAYOUT), _keep_if_saved_in_time),
+    **dict.fromkeys((PAYOUT_DESTINATION, PAYOUT_RUN), _empty),  # The next rule fills them.
+    PAYOUT: _take_payouts_back,
     TRUNCATION: _add_truncation,  # Only a recovery writes this table, so all of its rows are kept.
 }
 """How each table of the gateway goes back. The functions run after the last decision and the users are written.

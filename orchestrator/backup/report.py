@@ -1,14 +1,17 @@
 """The sentences with which a recovery shows its plan and its result."""
 
 import time
-from collections.abc import Collection, Iterator
-from itertools import islice
+from collections.abc import Collection, Iterator, Sequence
+from functools import partial
+from itertools import groupby, islice
+from operator import attrgetter
 
 from interbank.money import format_money
 from nodes.bank_history.dropped import DroppedSummary
 from nodes.core.history.step_back import Repair
 from nodes.recovery.gateway import GatewayRecoveryResult
 from nodes.recovery.manifest import OUTBOX
+from nodes.recovery.payouts import Doubt
 from nodes.recovery.point_in_time import StepBack, format_time
 from nodes.recovery.result import RecoveryResult
 from nodes.recovery.survey import State
@@ -36,6 +39,10 @@ _REPAIRS = {
     Repair.LEAVER_PAID: (
         "These leavers were recorded as paid later, and their payouts are owed again",
         "Do not pay them twice: check the real bank account and the cash, and record each real payment again",
+    ),
+    Repair.PAYOUT_DESTINATION: (
+        "These users lose the IBAN for their payouts, or their request for one, because it was set later",
+        "Members must ask again in their wallets, and staff must set a stall's or a leaver's IBAN again",
     ),
     Repair.PASSKEY: ("These users lose a later passkey", "They can log in with an older one, and add it again"),
     Repair.API_KEY: ("These users lose an API key", "They must create a new one, with `key create` in the shell"),
@@ -178,12 +185,7 @@ def _describe_consequences(result: RecoveryResult) -> Iterator[str]:
 
 
 def _describe_dropped(dropped: DroppedSummary) -> Iterator[str]:
-    def money(minor: int) -> str:
-        try:
-            return format_money(minor, dropped.currency)
-        except ValueError:  # The currency can come from the ledger of a compromised bank.
-            return f"{minor:,} minor units"
-
+    money = partial(_format_any_money, currency=dropped.currency)
     yield "These committed transactions are discarded:" if dropped.kinds else "No money has moved since that time."
     for name, kind in dropped.kinds.items():
         noun = "account opening" if name == "open" else name
@@ -192,8 +194,8 @@ def _describe_dropped(dropped: DroppedSummary) -> Iterator[str]:
         )
     if dropped.payouts:
         yield (
-            "warning: these payouts are discarded, although their money may already have been handed over. Do not"
-            " pay them a second time:"
+            "warning: these withdrawals are discarded, although their money may already have been handed over. Do"
+            " not pay them a second time:"
         )
         for payout in dropped.payouts:
             line = f"  {money(payout.amount_minor)} to {payout.payee}, at {format_time(payout.at_us)}"
@@ -245,6 +247,7 @@ def _describe_step_back(back: StepBack) -> Iterator[str]:
         yield f"{problem}: {', '.join(names)}."
         yield f"  {remedy}."
     yield from _describe_transfers(back)
+    yield from _describe_doubts(back.payouts_in_doubt, are_frozen=True)
     if back.unretired:
         yield f"warning: these banks were retired later, but return as members: {', '.join(back.unretired)}."
         yield "  If `cluster retire` has revoked a bank's certificate, run `cluster certs rotate BANK` first."
@@ -267,6 +270,30 @@ def _describe_transfers(back: StepBack) -> Iterator[str]:
         yield "  If staff have already sent one back or booked it by hand, it must not move money a second time."
 
 
+def _describe_doubts(doubts: Sequence[Doubt], *, are_frozen: bool) -> Iterator[str]:
+    if not doubts:
+        return
+    yield "warning: these payouts are in doubt, because they may have been paid. No run pays their accounts:"
+    for run_id, group in groupby(doubts, attrgetter("run_id")):
+        found = list(group)
+        total = _format_any_money(sum(doubt.amount_minor for doubt in found), found[0].currency)
+        origin = f"in the run {run_id}, whose file is now refused" if run_id else "without a run"
+        yield f"  {total} {origin}: {_first_names([doubt.account for doubt in found])}"
+    if are_frozen:
+        yield "  An account is frozen if the money of such a payout is back in it. Do not withdraw it by hand."
+    yield (
+        "  Upload the latest bank statements, and check the bank's waiting orders. Then say whether the bank has"
+        " paid, under Payouts in the console or with `cluster payout resolve`."
+    )
+
+
+def _format_any_money(minor: int, currency: str) -> str:
+    try:
+        return format_money(minor, currency)
+    except ValueError:  # The currency can come from the ledger of a compromised bank.
+        return f"{minor:,} minor units"
+
+
 def _describe_history(history: GatewayRecoveryResult) -> Iterator[str]:
     yield _REVOKE_AGAIN
     if history.losses:
@@ -274,6 +301,8 @@ def _describe_history(history: GatewayRecoveryResult) -> Iterator[str]:
     if history.is_new_timeline:
         yield "If members top up by bank transfer, the latest imports and dismissals may be lost."
         yield f"  {_UPLOAD_AGAIN.format('of those imports')}"
+        yield "  Do that before the next payout run, and ask staff which payouts they have made since."
+    yield from _describe_doubts(history.payouts_in_doubt, are_frozen=False)
     if history.committed:
         yield f"The banks' ledgers have added {pluralize(history.committed, 'later transaction')}."
     if names := history.without_password:

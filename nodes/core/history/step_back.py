@@ -53,6 +53,7 @@ class Repair(StrEnum):
     ACCOUNT_FROZEN = auto()
     ACCOUNT_CLOSED = auto()
     LEAVER_PAID = auto()
+    PAYOUT_DESTINATION = auto()
 
 
 # -- users ----------------------------------------------------------------------
