@@ -23,5 +23,6 @@ LEFT_OUT_TEXTS = {
     LeftOut.CASHIER: "The balance is a cashier's float",
     LeftOut.EXCLUDED: "The account was excluded",
     LeftOut.IN_ANOTHER_RUN: "Another run is paying it",
+    LeftOut.IN_DOUBT: "An earlier payout is in doubt, and must be resolved first",
     LeftOut.RUN_FULL: "This run is full, so it waits for the next one",
 }

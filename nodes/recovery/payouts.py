@@ -132,7 +132,7 @@ async def doubt_lost_payouts(
         for old, matched in zip(page, await _match_decisions(store, page), strict=True):
             new, state = matched, state_of(matched)
             if old.run_id in cut_off and state is PayoutState.PLANNED and old.replaces and not old.withdrawal_id:
-                new = replace(new, left_out=LeftOut.IN_ANOTHER_RUN)  # The owed payout itself is in doubt.
+                new = replace(new, left_out=LeftOut.IN_DOUBT)  # That is the owed payout which it would take over.
             elif state not in (PayoutState.LEFT_OUT, PayoutState.PUT_BACK, PayoutState.REPLACED) and (
                 old.run_id in cut_off
                 or (not new.withdrawal_id and (old.withdrawal_id or old.id in traces) and not new.shortfall_minor)

@@ -456,8 +456,11 @@ async def _take_payouts_back(back: _Histories, _: str) -> None:
     last_sequence, now_us = (await store.chain_head()).last_sequence, time.time_ns() // 1000
     for account, payout in {payout.account: payout for payout in doubts if needs_freeze(payout)}.items():
         user = (await store.registry.load_users([payout.user])).get(payout.user)
-        pending = (await store.registry.load_pending([payout.user])).get(payout.user, ())
-        if not (user and user.account_at(payout.bank)) or payout.bank in pending:
+        is_later = any(
+            found.is_committed and found.sequence > back.sequence and found.transaction.payee_bank == payout.bank
+            for found in await back.latest.opens_of(payout.user)
+        )
+        if is_later or not (user and user.account_at(payout.bank)):
             continue
         # The freeze that stands for a later closure must not keep a leaver's payout from being withdrawn again.
         before = 1 + (back.sequence if account in closed else last_sequence)

@@ -172,6 +172,8 @@ class _PayoutLeftOutEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     """Another run is paying it."""
     PAYOUT_LEFT_OUT_RUN_FULL: _PayoutLeftOut.ValueType  # 11
     """The run is full, so the account waits for the next one."""
+    PAYOUT_LEFT_OUT_IN_DOUBT: _PayoutLeftOut.ValueType  # 12
+    """An earlier payout of the account is in doubt."""
 
 class PayoutLeftOut(_PayoutLeftOut, metaclass=_PayoutLeftOutEnumTypeWrapper):
     """Why an account is not paid."""
@@ -200,6 +202,8 @@ PAYOUT_LEFT_OUT_IN_ANOTHER_RUN: PayoutLeftOut.ValueType  # 10
 """Another run is paying it."""
 PAYOUT_LEFT_OUT_RUN_FULL: PayoutLeftOut.ValueType  # 11
 """The run is full, so the account waits for the next one."""
+PAYOUT_LEFT_OUT_IN_DOUBT: PayoutLeftOut.ValueType  # 12
+"""An earlier payout of the account is in doubt."""
 Global___PayoutLeftOut: typing_extensions.TypeAlias = PayoutLeftOut
 
 class _PayoutResolution:

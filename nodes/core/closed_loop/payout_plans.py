@@ -95,7 +95,9 @@ def find_obstacle(run: PayoutRun, payout: Payout, payee: Payee, started_runs: Co
         for other in payee.payouts
         if (other.bank, other.replaces) == (payout.bank, payout.replaces)
     )
+    is_in_doubt = any(it.bank == payout.bank and state_of(it) is PayoutState.IN_DOUBT for it in payee.payouts)
     obstacles = (
+        (is_in_doubt, LeftOut.IN_DOUBT),
         (not payout.replaces and user.merchant and user.merchant.is_cashier, LeftOut.CASHIER),
         (is_request and not user.is_enabled, LeftOut.INACTIVE),
         (has_rival or (payout.replaces and payout.replaces not in owed), LeftOut.IN_ANOTHER_RUN),

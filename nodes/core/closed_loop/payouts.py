@@ -128,6 +128,7 @@ class LeftOut(IntEnum):
     EXCLUDED = 9
     IN_ANOTHER_RUN = 10
     RUN_FULL = 11
+    IN_DOUBT = 12
 
 
 class PayoutResolution(IntEnum):

@@ -349,3 +349,12 @@ async def test_the_lists_reach_every_run_and_payout_in_pages(desk, office, monke
         (is_open | {"user": "bob"}, 1),
     ):
         assert len(await list_all("ListPayouts", "payouts", **filters)) == number
+
+
+async def test_an_account_with_a_payout_in_doubt_is_not_paid_even_if_it_is_not_frozen(office):
+    await office.ask("alice", "bob")
+    run_id = await office.plan()
+    await office.save(Payout(new_payout_id(uuid4().bytes), "", "alice", "HDFC", 1, 1, is_in_doubt=True))
+    await office.start(run_id)
+    assert await office.outcomes(run_id) == {"alice": "IN_DOUBT", "bob": "OPEN"}
+    assert [outcome_of(payout) for payout in await office.preview()] == ["IN_DOUBT"]
