@@ -89,7 +89,7 @@ def find_obstacle(run: PayoutRun, payout: Payout, payee: Payee, started_runs: Co
     withdrawal that its record does not show yet.
     """
     now, user, is_request = address(run, payout, payee), payee.user, not (run.window or payout.replaces)
-    owed = {other.id for other in payee.payouts if state_of(other) is PayoutState.OWED}
+    owed = {it.id for it in payee.payouts if state_of(it) is PayoutState.OWED and not it.pending_resolution}
     has_rival = any(
         other.run_id != run.id and other.run_id in started_runs and state_of(other) is PayoutState.PLANNED
         for other in payee.payouts

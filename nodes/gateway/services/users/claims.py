@@ -80,7 +80,7 @@ async def _complete(store: GatewayStore, users: Collection[User]) -> tuple[list[
     """Return the stored payouts of some users, and the claims that are missing from them or out of date."""
     stored = await store.tables.payouts.of_users([user.name for user in users])
     waiting = {
-        payout: Series.of_payout(payout.id) for payout in stored if not (payout.run_id or payout.withdrawal_id)
+        it: Series.of_payout(it.id) for it in stored if not (it.run_id or it.withdrawal_id or it.is_in_doubt)
     }
     await load_series(store, waiting.values())
     claims = [_with_outcome(claim, outcome) for claim, one in waiting.items() if (outcome := one.outcome())]
