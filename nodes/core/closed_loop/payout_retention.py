@@ -8,7 +8,6 @@ from nodes.core.closed_loop.payouts import UNSETTLED, Payout, PayoutState, state
 _DAY_US = 86_400 * 1_000_000
 RETENTION_US = 30 * _DAY_US
 """How long a settled payout keeps its IBAN, because a transfer can come back."""
-PLAN_LIFETIME_US = 2 * _DAY_US
 
 
 def is_erasable(payout: Payout, now_us: int) -> bool:

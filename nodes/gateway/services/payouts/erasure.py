@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED
 from nodes.common.clock import clock
-from nodes.core.closed_loop.payout_retention import PLAN_LIFETIME_US, is_erasable, need_their_owner
+from nodes.core.closed_loop.payout_plans import PLAN_LIFETIME_US
+from nodes.core.closed_loop.payout_retention import is_erasable, need_their_owner
 from nodes.core.closed_loop.payouts import (
     DestinationSource,
     LeftOut,

@@ -11,6 +11,7 @@ from interbank.v1 import bank_pb2, operator_pb2
 from nodes.audit.checks import audit
 from nodes.audit.remote import read_snapshot
 from nodes.audit.service import StatePage
+from nodes.core.closed_loop.payouts import Payout
 from nodes.core.heuristic import Resolution
 from nodes.core.history.hash_chain import ChainHead, ChainPage, PeerCheckpoint
 from nodes.core.history.records import Recovery, RegisteredFile
@@ -90,6 +91,18 @@ def test_the_registered_files_of_every_page_are_read():
     gateway = FakeNode(read_state=lambda request: state_of(1 - request.start, files=[files[request.start]]))
     with read_snapshot(gateway, {"SBI": FakeNode()}) as (records, _):
         assert records.files == files
+
+
+def test_each_page_of_payouts_continues_after_the_last_one_that_was_read():
+    payouts = [Payout(key, "run", "alice", "SBI", 5, 1) for key in "abc"]
+
+    def read_state(request):
+        assert request.HasField("payouts_after") or request.HasField("summaries_after")
+        page = [payout for payout in payouts if payout.id > request.payouts_after.payout_id][:1]
+        return state_of(len(page), payouts=page)
+
+    with read_snapshot(FakeNode(read_state=read_state), {"SBI": FakeNode()}) as (records, _):
+        assert records.payouts == payouts
 
 
 def audit_bank_that_sends(page):

@@ -19,6 +19,7 @@ from nodes.audit.service import (
     SnapshotState,
     StatePage,
 )
+from nodes.core.closed_loop.payouts import Payout
 from nodes.core.history.hash_chain import ChainHead, ChainPage, PeerCheckpoint
 from nodes.core.history.records import RECORDS_PAGE, RegisteredFile, StoredPassword
 from nodes.core.ledger import Hold
@@ -26,6 +27,7 @@ from nodes.core.models import Contradiction
 from nodes.core.settlement import Window
 from nodes.rpc.errors import RpcError
 from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.gateway_tables import save_payouts
 from nodes.storage.registry_tables import RegistryWrites
 from nodes.storage.sqlite.tables import DECISION
 from tests.support.databases import make_gateway_store
@@ -133,6 +135,15 @@ async def test_registered_files_are_paged():
     store.read_files = AsyncMock(side_effect=lambda offset, limit: files[offset : offset + limit])
     pages = await read_pages(GatewayAuditService(lambda read: read(SimpleNamespace(store=store)), Mock()))
     assert [each for page in pages for each in page.files] == files
+
+
+@pytest.mark.parametrize("is_backup", [True, False])
+async def test_payouts_are_returned_only_for_a_backup(is_backup):
+    store = make_gateway_store()
+    await store.commit(save_payouts(Payout(key, "run", "alice", "SBI", 5, 1) for key in "ab"))
+    service = GatewayAuditService(lambda read: read(SimpleNamespace(store=store)), Mock())
+    [page] = await read_pages(service, include_passwords=is_backup, payouts_after={"payout_id": "a"})
+    assert [payout.id for payout in page.payouts] == ["b"] * is_backup
 
 
 async def test_windows_are_paged():

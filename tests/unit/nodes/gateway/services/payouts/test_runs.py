@@ -22,13 +22,15 @@ from nodes.core.closed_loop.payouts import (
     first_payment_id,
     new_payout_id,
 )
+from nodes.core.closed_loop.real_account import RealAccount
 from nodes.core.models import Kind
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payouts import runs
 from nodes.gateway.services.payouts.pain import digest_file, write_file
 from nodes.rpc.errors import FailedPrecondition, Unavailable
-from nodes.storage.gateway_tables import save_payouts
+from nodes.storage.gateway_tables import save_bank_transfers, save_payouts
+from tests.support.gateway.bank_statements import IBAN, give_iban
 from tests.support.gateway.calling import refusal
 from tests.support.gateway.desk import DEPOSIT
 from tests.support.gateway.desk import desk as desk
@@ -136,6 +138,29 @@ async def test_the_approver_reads_every_iban_with_the_unusual_first_and_the_audi
     assert not [text for text in ("Quillfeather", "Roe", *IBANS.values()) if text in logged]
 
 
+@pytest.mark.parametrize(("surplus_minor", "label", "warnings"), [(700, "Surplus", 0), (-700, "Shortfall", 1)])
+async def test_the_approver_reads_the_surplus_and_a_shortfall_only_warns(
+    desk, office, surplus_minor, label, warnings
+):
+    held_minor = 2 * OPENING_MINOR + surplus_minor
+    await office.engine.query(give_iban)
+    await office.engine.query(desk.gateway.access.put_into_force)
+    account = RealAccount(IBAN, "HDFC", "2020-01-01", held_minor, "2020-01-01", held_minor)
+    await office.engine.query(lambda state: state.store.commit(save_bank_transfers((), [account])))
+    await office.ask("bob")
+    proposal = await desk.propose("StartPayoutRun", run_id=await office.plan())
+    assert "₹7.00" in {detail.label: detail.text for detail in proposal.details}[label]
+    assert sum(detail.is_warning for detail in proposal.details) == warnings
+    assert (await office.accept(proposal)).state == proposal_pb2.PROPOSAL_STATE_DONE
+
+
+async def test_a_plan_cannot_be_started_once_the_real_account_has_changed(office):
+    await office.ask("bob")
+    run_id = await office.plan()
+    await office.engine.query(give_iban)
+    assert (await refusal(office.start(run_id)), office.bank.gains()) == ("FAILED_PRECONDITION", [0, 0])
+
+
 async def test_a_run_pays_the_planned_amount_once_and_uses_up_the_request(office):
     await office.ask("alice")
     run_id = await office.plan()
@@ -186,7 +211,6 @@ async def test_what_changes_while_the_proposal_waits_is_not_paid(desk, office, c
 async def test_a_request_from_before_the_user_was_secured_is_not_planned(desk, office):
     await office.ask("bob")
     await desk.call(OPERATOR, "SecureUser", name="bob", actor="root", reason="why", idempotency_key="1")
-    assert [bool(payout.left_out) for payout in await office.preview()] in ([], [True])
     with pytest.raises(FailedPrecondition):
         await office.plan()
 

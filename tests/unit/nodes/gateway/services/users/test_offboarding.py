@@ -10,7 +10,8 @@ from interbank.v1 import proposal_pb2 as pb
 from nodes.bank.batch import open_accounts
 from nodes.common.clock import clock
 from nodes.core.closed_loop.batches import Row
-from nodes.core.closed_loop.payout_retention import PLAN_LIFETIME_US, RETENTION_US
+from nodes.core.closed_loop.payout_plans import PLAN_LIFETIME_US
+from nodes.core.closed_loop.payout_retention import RETENTION_US
 from nodes.core.closed_loop.payouts import (
     DestinationSource,
     LeftOut,
