@@ -47,8 +47,8 @@ async def find_owed(engine: PaymentEngine, number: int) -> dict[str, int]:
         async for decision in scan_committed(engine, Kind.WITHDRAWAL, window.until)
         if account_of(decision.transaction) in owed_minor
     ]
-    for page in pages(withdrawals):
-        for withdrawal in await engine.read(partial(_omit_put_back, page)):
+    for some in pages(withdrawals):
+        for withdrawal in await engine.read(partial(_omit_put_back, some)):
             account = account_of(withdrawal)
             owed_minor[account] = max(0, owed_minor[account] - withdrawal.amount_minor)
     return owed_minor

@@ -166,8 +166,8 @@ async def _find_claims(
 
     if run.window:
         owed_minor = await find_owed(engine, run.window)
-        stalls = ((*account.split("@"), amount_minor) for account, amount_minor in owed_minor.items())
-        return [claim(user, amount_minor) for user, bank, amount_minor in stalls if bank == run.bank]
+        stalls = [account for account in owed_minor if account.endswith(f"@{run.bank}")]
+        return [claim(account.partition("@")[0], owed_minor[account]) for account in stalls]
     owed = await read_pages(engine, lambda reader: partial(reader.in_states, [PayoutState.OWED]), lambda it: it.id)
     requests = [it for it in destinations if it.requested_at_us and it.bank == run.bank]
     return [claim(payout.user, payout.amount_minor, payout.id) for payout in owed if payout.bank == run.bank] + [

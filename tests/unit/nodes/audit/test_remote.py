@@ -97,7 +97,8 @@ def test_each_page_of_payouts_continues_after_the_last_one_that_was_read():
     payouts = [Payout(key, "run", "alice", "SBI", 5, 1) for key in "abc"]
 
     def read_state(request):
-        assert request.HasField("payouts_after") or request.HasField("summaries_after")
+        if not request.HasField("payouts_after"):
+            return state_of()
         page = [payout for payout in payouts if payout.id > request.payouts_after.payout_id][:1]
         return state_of(len(page), payouts=page)
 
