@@ -27,7 +27,8 @@ def read_leavers(content: bytes, encoding: str = "") -> list[Leaver]:
             if not header and any(cells[len(_COLUMNS) :]):
                 raise ValueError("a row has a user name, an IBAN and a holder: quote a holder that has a comma")
             values = header.match(cells, separator) if header else dict(zip(_COLUMNS, cells, strict=False))
-            leavers.append(Leaver(**{column: values.get(column, "") for column in _COLUMNS}))
+            name, iban, holder = (values.get(column, "") for column in _COLUMNS)
+            leavers.append(Leaver(name=name, iban=iban, holder=holder))
     except ValueError as error:
         raise UnreadableList(f"line {error.line if isinstance(error, UnreadableCsv) else line}: {error}") from None
     return leavers
