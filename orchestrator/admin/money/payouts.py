@@ -8,7 +8,6 @@ from datetime import tzinfo
 from pathlib import Path
 from typing import Any
 
-from google.protobuf.internal.enum_type_wrapper import EnumTypeWrapper
 from google.protobuf.json_format import MessageToDict
 
 from interbank import ClientError, Unavailable
@@ -85,10 +84,10 @@ def save_spreadsheet(
     atomic_write(path, ("".join(writer.encode(rows)) + writer.finish()).encode())
 
 
-def _name(enum: EnumTypeWrapper, number: int) -> str:
+def _name(enum: Any, number: int) -> str:
     """Return the name of an enum's value in lower case and without its prefix, or an empty string for 0."""
     prefix = enum.Name(0).removesuffix("UNSPECIFIED")
-    return enum.Name(number).removeprefix(prefix).lower() if number else ""
+    return str(enum.Name(number)).removeprefix(prefix).lower() if number else ""
 
 
 def describe_runs(runs: Iterable[pb.PayoutRun], zone: tzinfo) -> list[str]:

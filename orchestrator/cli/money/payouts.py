@@ -300,7 +300,7 @@ def resolve(
       cluster payout resolve put-back PAYOUT --reason "The account is closed"
       cluster payout resolve put-back --run RUN --reason "The bank rejected the file"
     """
-    from interbank.v1.payout_pb2 import ResolvePayoutsRequest
+    from interbank.v1.payout_pb2 import PayoutResolution, ResolvePayoutsRequest
     from orchestrator.admin.client import connect_gateway
     from orchestrator.admin.money import payouts
     from orchestrator.admin.registry.users import confirm
@@ -312,7 +312,7 @@ def resolve(
     request = ResolvePayoutsRequest(
         payout_ids=payout_ids,
         run_id=run_id or "",
-        resolution=f"PAYOUT_RESOLUTION_{resolution.upper().replace('-', '_')}",
+        resolution=PayoutResolution.Value(f"PAYOUT_RESOLUTION_{resolution.upper().replace('-', '_')}"),
         is_cash=cash,
         actor=actor,
         reason=reason,
