@@ -424,7 +424,7 @@ class Play:
     def _check_payout_movements(self) -> None:
         """Take the transactions since the last check that the test has not ordered for those of payouts."""
         known = self._ordered | {movement.id for movement in self._model.movements}
-        new = {movement.id for movement in checks.read_movements(self._cluster)} - known
+        new = {it.id for it in checks.read_movements(self._cluster) if not it.is_opening} - known
         self._model.payout_movements |= new
         self._ordered |= new
         self._check()
