@@ -1,5 +1,6 @@
-"""Words the notes of a payout for staff, and the reasons for leaving one out."""
+"""Words the states and the notes of payouts for staff, and the reasons for leaving one out."""
 
+from interbank.v1 import payout_pb2 as pb
 from nodes.core.closed_loop.payouts import LeftOut, Note
 
 NOTE_TEXTS = {
@@ -26,3 +27,29 @@ LEFT_OUT_TEXTS = {
     LeftOut.IN_DOUBT: "An earlier payout is in doubt, and must be resolved first",
     LeftOut.RUN_FULL: "This run is full, so it waits for the next one",
 }
+
+
+def describe_note(note: int) -> str:
+    """Return the text of a `PayoutNote` of payout.proto."""
+    return NOTE_TEXTS[Note(1 << note - 1)]
+
+
+def state_name(state: int) -> str:
+    """Return a `PayoutState` in words, such as ``in doubt``."""
+    return pb.PayoutState.Name(state).removeprefix("PAYOUT_STATE_").replace("_", " ").lower()
+
+
+def sum_paid(run: pb.PayoutRun) -> tuple[int, int]:
+    """Return the number of a run's payouts that are not left out, and their sum in minor units."""
+    totals = [total for total in run.totals if total.state != pb.PAYOUT_STATE_LEFT_OUT]
+    return sum(total.count for total in totals), sum(total.amount_minor for total in totals)
+
+
+def count_open(run: pb.PayoutRun) -> int:
+    """Return the number of a run's payouts that no statement shows yet."""
+    return sum(total.count for total in run.totals if total.state == pb.PAYOUT_STATE_OPEN)
+
+
+def count_planned(run: pb.PayoutRun) -> int:
+    """Return the number of a run's payouts whose money is still to be withdrawn."""
+    return sum(total.count for total in run.totals if total.state == pb.PAYOUT_STATE_PLANNED)

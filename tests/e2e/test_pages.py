@@ -236,7 +236,8 @@ ACCESS = {
     "GET (/payments/{name}(/live)?|/account/payments/{transaction_id}/actions)": CUSTOMER | STAFF,
     "GET /account(|/live|/statement|/mandates.*|/requests)": CUSTOMER | AUDITOR,
     "(GET|POST) /account/.*|GET /send": CUSTOMER,
-    "GET /reconciliation(/.*)?": STAFF,
+    "GET /(reconciliation|payouts)(/.*)?": STAFF,
+    "POST /payouts/.*": OPERATOR,
     "GET /(overview|payments|accounts|drawers|users|settlement|in-doubt|proposals|audit-log|top-ups)(/.*)?": STAFF,
     "(GET|POST) /(chaos|reversals|accounts|drawers|users|settlement|in-doubt|proposals|top-ups)(/.*)?": OPERATOR,
 }

@@ -1,4 +1,4 @@
-"""Office staff pay out the stalls in a cluster that is not a demo.
+"""Office staff pay out the stalls in a cluster that is not a demo, and whose runs have only a spreadsheet.
 
 To save screenshots, set the environment variable SCREENSHOTS to a directory.
 """
@@ -14,7 +14,7 @@ from uuid import uuid4
 import pytest
 from playwright.sync_api import expect
 
-from interbank.v1.admin_pb2 import AddUserRequest, ChangeUserRequest
+from interbank.v1.admin_pb2 import AddUserRequest
 from nodes.core.closed_loop.batches import payout_row
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.bulk_funding.attempts import Series
@@ -22,7 +22,7 @@ from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.registry.apply import apply_declarations
 from orchestrator.config.cluster_yaml import load_config
 from tests.support.browser import assert_accessible, button
-from tests.support.pages import Visitor
+from tests.support.pages import HOSTILE, Visitor
 from tests.support.registry import cached_hash
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
@@ -81,24 +81,39 @@ def close_window(cluster):
     return cluster.dave.get("/settlement").form("/close").submit().location
 
 
+def open_preview(cluster, window, visitor=None):
+    return (visitor or cluster.dave).get("/payouts/new", bank="HDFC", window=window.rpartition("/")[2])
+
+
 def offers(cluster, window):
-    boxes = cluster.dave.get(f"{window}/payouts").select("[name=stall]")
-    return {account: int(minor) for account, minor in (box.get("value").split("=") for box in boxes)}
+    """Return the amount that the preview offers to each account, as it is shown."""
+    rows = open_preview(cluster, window).select("tr:has([name=excluded])")
+    return {row.cssselect("input")[0].get("value"): row.cssselect(".figure")[0].text for row in rows}
 
 
-def pay_out(cluster, window, amounts_minor):
-    ticked = [f"{account}={minor}" for account, minor in amounts_minor.items()]
-    return cluster.dave.post(f"{window}/payouts", stall=ticked)
+def plan(cluster, window, *accounts):
+    """Plan a run for only these accounts, and return the answer to the form."""
+    others = [account for account in offers(cluster, window) if account not in accounts]
+    return open_preview(cluster, window).form("/payouts/new").submit(excluded=others)
 
 
-def download(cluster, path):
-    rows = [*csv.DictReader(cluster.eve.get(f"{path}/export").text.removeprefix("\ufeff").splitlines())]
+def pay_out(cluster, window, *accounts):
+    """Return the path of a run that has been carried out."""
+    return plan(cluster, window, *accounts).follow().form("/start").submit().location
+
+
+def read_rows(answer):
+    rows = [*csv.DictReader(answer.text.removeprefix("\ufeff").splitlines())]
     assert len({row["account"] for row in rows}) == len(rows)
     return {row["account"]: row for row in rows}
 
 
-def paid(cluster, window):
-    return {account: row["amount"] for account, row in download(cluster, f"{window}/payouts").items()}
+def download(cluster, path):
+    return read_rows(cluster.eve.get(f"{path}/export"))
+
+
+def paid(cluster, run):
+    return {account: row["amount"] for account, row in download(cluster, run).items()}
 
 
 @contextmanager
@@ -112,24 +127,51 @@ def second_operator(cluster):
 
 
 @pytest.mark.ci
-def test_a_stall_is_paid_once_and_stays_in_the_spreadsheet_which_lists_nothing_unpaid(cluster):
-    first, second = add_stall(cluster, "10", "=Café"), add_stall(cluster, "20")
+def test_a_stall_is_paid_once_and_a_repeated_download_is_warned_of_first(cluster):
+    first, second = add_stall(cluster, "10", f"={HOSTILE}"), add_stall(cluster, "20")
     cashier, window = add_stall(cluster, "5", is_cashier=True), close_window(cluster)
     sell(cluster, first, "30")
     offered = offers(cluster, window)
-    assert (offered[first], offered[second], cashier in offered, paid(cluster, window)) == (1000, 2000, False, {})
-    for forged in {first: 1001}, {cashier: 500}, {"alice@ICICI": 1}, {first: 0}, {}:
-        assert pay_out(cluster, window, forged).select(".notice.red"), forged
+    assert (offered[first], offered[second], cashier in offered) == ("₹10.00", "₹20.00", False)
+    run = plan(cluster, window, first).location
+    assert paid(cluster, run) == {}
+    assert not any(
+        page.select("main form") for page in (cluster.eve.get(run), open_preview(cluster, window, cluster.eve))
+    )
+    start = cluster.dave.get(run).form("/start")
     for _ in range(2):
-        assert pay_out(cluster, window, {first: 1000}).location
-        assert paid(cluster, window) == {first: "10.00"}
-    assert download(cluster, f"{window}/payouts")[first]["name"].startswith("'=Café")
-    assert pay_out(cluster, window, {first: 1000, second: 2000}).location
-    user = second.partition("@")[0]
-    cluster.admin.change_user(ChangeUserRequest(name=user, remove_merchant=True, actor="dave", reason="left"))
-    assert paid(cluster, window) == {first: "10.00", second: "20.00"}
-    assert not cluster.eve.get(f"{window}/payouts").select("main form")
-    assert offers(cluster, close_window(cluster))[first] == 3000
+        assert start.submit().location == run
+        assert paid(cluster, run) == {first: "10.00"}
+    assert run in [link.get("href") for link in cluster.eve.get("/payouts").select(".attention a")]
+    assert not cluster.eve.get(run).select("main form")
+
+    form = cluster.dave.get(run).form("/file")
+    assert read_rows(form.submit())[first]["name"].startswith("'=")
+    warned = form.submit()
+    assert (warned.status, len(warned.select("#downloads li"))) == (409, 1)
+    assert [*read_rows(warned.form("/file").submit())] == [first]
+    assert first not in offers(cluster, window)
+    assert offers(cluster, close_window(cluster))[first] == "₹30.00"
+    assert cluster.eve.get(f"{window}/payouts").follow().status == 200
+
+
+@pytest.mark.ci
+def test_staff_resolve_one_payout_and_then_all_the_others(cluster):
+    stalls = [add_stall(cluster, "10") for _ in range(3)]
+    run = pay_out(cluster, close_window(cluster), *stalls)
+    page = cluster.dave.get(run)
+    form, one = page.form("/resolve", reason=HOSTILE), page.attribute(f"[aria-label$='{stalls[0]}']", "value")
+    for mistake in {"resolution": "put_back"}, {"payout": one}, {"payout": one, "resolution": "bank_paid"}:
+        assert form.submit(**mistake).select(".notice.red"), mistake
+    assert form.submit(payout=one, resolution="paid_by_hand_in_cash").location == run
+    assert cluster.dave.get(run).form("/file").submit().select("#file .notice.red")
+    assert (
+        form.submit(whole_run=page.attribute("[name=whole_run]", "value"), resolution="put_back").location == run
+    )
+    rows = download(cluster, run)
+    assert [rows[stall]["state"] for stall in stalls] == ["paid_by_hand", "put_back", "put_back"]
+    offered = offers(cluster, close_window(cluster))
+    assert [offered.get(stall) for stall in stalls] == [None, "₹10.00", "₹10.00"]
 
 
 def upload_list(cluster, content, kind="withdrawal", reason="why", **options):
@@ -161,7 +203,6 @@ def test_neither_a_list_nor_a_single_withdrawal_can_pass_for_a_payout(cluster):
     cluster.run("account", "withdraw-file", str(path), "--id", "cash", "--reason", row.reason, "--yes", expect=1)
     derived = format_payment_id(Series.of_row_id(row.row_id).first_id)
     cluster.run("account", "withdraw", cashier, "10", "--id", derived, "--reason", row.reason, expect=2)
-    assert paid(cluster, window) == {}
 
 
 @pytest.mark.ci
@@ -193,11 +234,13 @@ def test_takings_are_paid_once_in_whichever_order_the_windows_are_paid_out(clust
             sell(cluster, stall, "15")
     january, february = windows
     change(cluster, by_hand, "withdraw", "4")
-    assert pay_out(cluster, january, {in_order: 1000}).location
-    assert pay_out(cluster, february, {reverse: 2500}).location
+    outdated = plan(cluster, january, reverse).follow().form("/start")
+    pay_out(cluster, january, in_order)
+    pay_out(cluster, february, reverse)
     first, second = offers(cluster, january), offers(cluster, february)
-    assert (reverse in first, first[by_hand], second[in_order], second[by_hand]) == (False, 600, 1500, 2100)
-    assert pay_out(cluster, january, {reverse: 1000}).select(".notice.red")
+    assert reverse not in first
+    assert (first[by_hand], second[in_order], second[by_hand]) == ("₹6.00", "₹15.00", "₹21.00")
+    assert paid(cluster, outdated.submit().location) == {}
 
 
 def test_no_more_is_offered_than_is_available_and_the_report_tells_the_refund_from_the_payout(cluster):
@@ -207,9 +250,9 @@ def test_no_more_is_offered_than_is_available_and_the_report_tells_the_refund_fr
         owner.refund(sale.transaction_id)
     change(cluster, frozen, "freeze")
     offered = offers(cluster, window)
-    assert (offered[refunding], frozen in offered) == (1000, False)
-    assert "The account is frozen or closed." in cluster.eve.get(f"{window}/payouts").text
-    assert pay_out(cluster, window, {refunding: 1000}).location
+    assert (offered[refunding], frozen in offered) == ("₹10.00", False)
+    assert any(frozen in row and "frozen" in row for row in open_preview(cluster, window).texts("#left-out tr"))
+    pay_out(cluster, window, refunding)
     following = close_window(cluster)
     row = download(cluster, following)[refunding]
     assert (row["out"], row["refunds"], row["payouts"], row["name"]) == ("13.00", "3.00", "10.00", row["merchant"])
@@ -217,33 +260,20 @@ def test_no_more_is_offered_than_is_available_and_the_report_tells_the_refund_fr
     assert shown.endswith("₹13.00 ₹0.00 ₹3.00 ₹10.00 ₹0.00 ₹0.00")
 
 
-def test_one_proposal_pays_all_stalls_and_no_other_payout_is_proposed_while_it_waits(cluster):
-    first, second = add_stall(cluster, "10"), add_stall(cluster, "20")
-    january, february = close_window(cluster), close_window(cluster)
-    sell(cluster, first, "50")
-    with second_operator(cluster) as approver:
-        link = pay_out(cluster, january, {first: 1000, second: 2000}).attribute("a", "href")
-        assert paid(cluster, january) == offers(cluster, february) == {}
-        assert pay_out(cluster, february, {first: 1000}).select(".notice.red")
-        approver.get(link).form("/accept").submit()
-        wait_until(lambda: paid(cluster, january) == {first: "10.00", second: "20.00"}, "the payouts")
-        assert first not in offers(cluster, february)
-
-
-def test_a_stall_that_spends_its_takings_while_the_proposal_waits_is_left_for_a_repeat(cluster):
-    spender, window = add_stall(cluster, "10"), close_window(cluster)
-    following = close_window(cluster)
+def test_a_run_leads_to_its_proposal_and_leaves_out_a_stall_that_spends_its_takings_meanwhile(cluster):
+    other, spender, window = add_stall(cluster, "20"), add_stall(cluster, "10"), close_window(cluster)
     with second_operator(cluster) as approver, cluster.client(spender.partition("@")[0]) as owner:
-        link = pay_out(cluster, window, {spender: 1000}).attribute("a", "href")
+        link = plan(cluster, window, other, spender).attribute("a", "href")
+        waiting = approver.get("/payouts").follow("#runs tbody a")
+        assert (waiting.select("main form"), waiting.attribute("main .button", "href")) == ([], link)
+        assert open_preview(cluster, window).select(f".notice [href='{link}']")
         owner.pay(spender, "alice@ICICI", "1", "INR")
         approver.get(link).form("/accept").submit()
-        wait_until(lambda: offers(cluster, window).get(spender) == 900, "the end of the proposal")
-        assert cluster.dave.get(f"{window}/payouts").texts(".badge.red").count("declined") == 1
-        assert not approver.get(link).select("main form")
-        assert offers(cluster, following)[spender] == 900
-    assert paid(cluster, window) == {}
-    assert pay_out(cluster, window, {spender: 900}).location
-    assert paid(cluster, window) == {spender: "9.00"}
+        wait_until(lambda: approver.get(link).select("[href^='/payouts/']"), "the end of the proposal")
+        run = approver.get(link).attribute("[href^='/payouts/']", "href")
+    assert paid(cluster, run) == {other: "20.00"}
+    assert spender in cluster.eve.get(run).texts("#left-out")[0]
+    assert paid(cluster, pay_out(cluster, window, spender)) == {spender: "9.00"}
 
 
 def test_staff_meet_no_protocol_and_no_command_and_can_pay_out_on_a_phone(cluster, open_page):
@@ -269,10 +299,16 @@ def test_staff_meet_no_protocol_and_no_command_and_can_pay_out_on_a_phone(cluste
     page.goto(window)
     check("window")
     page.get_by_role("link", name="Pay out the stalls").click()
-    for box in page.locator(f"[name=stall]:not([value^='{stall}'])").all():
-        box.uncheck()
-    check("payouts-before")
-    button(page, "Pay out the ticked stalls").click()
-    expect(page.get_by_role("link", name="Download CSV")).to_be_visible()
-    check("payouts-after")
-    assert [*paid(cluster, window)] == [stall]
+    page.get_by_role("navigation", name="Banks").get_by_role("link", name="HDFC").click()
+    expect(page.get_by_label(f"Leave out: {stall}")).to_be_visible()
+    for box in page.locator(f"[name=excluded]:not([value='{stall}'])").all():
+        box.check()
+    check("stalls-preview")
+    button(page, "Plan the run").click()
+    expect(button(page, "Start the run")).to_be_visible()
+    check("stalls-planned")
+    button(page, "Start the run").click()
+    with page.expect_download() as spreadsheet:
+        button(page, "Download the spreadsheet").click()
+    check("stalls-run")
+    assert [row["account"] for row in csv.DictReader(spreadsheet.value.path().read_text().splitlines())] == [stall]

@@ -39,6 +39,8 @@ PAGES = (
     "/overview",
     "/payments",
     "/payments/{}",
+    "/payouts",
+    "/payouts/{}",
     "/proposals",
     "/proposals/{}",
     "/reconciliation",

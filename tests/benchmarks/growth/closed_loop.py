@@ -245,11 +245,9 @@ def measure_report(history: History, _: Settings) -> Iterator[Figure]:
 
     with history.serving() as shop, shop.browser(OPERATOR) as browser:
         nodes, file = NodeMemory(shop), shop.folder.root.with_name("month.csv")
-        for title, path in (("The month's page", ""), ("The month's payouts page", "/payouts")):
-            duration_s = _load_s(
-                browser, f"/settlement/{window}{path}", _euros(books.balance_minor(MERCHANT, month))
-            )
-            yield Figure(duration_title(title), history.payments, duration_s)
+        for title, path in (("page", "/settlement/"), ("payouts page", "/payouts/new?window=")):
+            duration_s = _load_s(browser, f"{path}{window}", _euros(books.balance_minor(MERCHANT, month)))
+            yield Figure(duration_title(f"The month's {title}"), history.payments, duration_s)
         cost = run_command(shop, "settlement", "export", str(window), str(file))
         require_balances(file.read_bytes())
         yield from cost_figures("The month's report with `settlement export`", history, cost)

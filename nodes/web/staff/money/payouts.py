@@ -1,225 +1,311 @@
-"""The page on which an operator pays out the stalls for a closed window, and the spreadsheet of those payouts.
+"""The Payouts screen, on which operators plan payout runs, download their files and resolve their payouts.
 
-A payout is a withdrawal whose row ID names the window and the account, so it commits at most once, and the page
-keeps no state. The gateway refuses more than a stall is owed (`nodes.gateway.services.bulk_funding.payouts`), and
-the page offers no more than is available. Whatever remains is in the next closing balance.
+The gateway decides who is paid and what may be done (`nodes.gateway.services.payouts`). The forms work without
+JavaScript, and the form that downloads a file must, because htmx cannot save a response.
 """
 
-import re
-from collections import defaultdict
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
-from typing import Annotated
+from collections.abc import Awaitable, Iterable
+from typing import Annotated, NamedTuple
+from urllib.parse import urlencode
 from zoneinfo import ZoneInfo
 
-from fastapi import APIRouter, Form, Request, Response
+from fastapi import APIRouter, Form, Path, Query, Request, Response
 
-from interbank import ClientError, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unauthenticated
-from interbank.csv_writer import Amount, Dialect, Row
+from interbank import ClientError, InvalidArgument, PermissionDenied, Unauthenticated
+from interbank.csv_writer import Dialect
 from interbank.deadlines import deadlines
-from interbank.feed import STATEMENT_TIMEOUT_S
-from interbank.v1 import funding_pb2 as pb
-from interbank.v1 import operator_pb2, proposal_pb2, settlement_pb2
-from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, TRANSACTION_KIND_WITHDRAWAL, Payment
-from nodes.core.closed_loop.batches import PAYOUT_REASON, payout_key, payout_row
-from nodes.core.closed_loop.short_references import short_reference
+from interbank.v1 import payout_pb2 as pb
+from interbank.v1 import proposal_pb2, settlement_pb2
+from nodes.common.clock import clock
+from nodes.core.closed_loop.reconciliation import PAYOUT_OPEN_US_MAX
 from nodes.http_server.problems import to_problem
 from nodes.http_server.statements import RowPages, download_csv
-from nodes.presentation.settlement import summary_to_json
-from nodes.web.base.pages import load_page, page
+from nodes.presentation import payout_spreadsheet
+from nodes.presentation import payouts as words
+from nodes.presentation.reconciliation import name_period
+from nodes.web.base.pages import load_page, page, redirect
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
-from nodes.web.staff.money.settlement import Number, read_stalls
-from nodes.web.staff.state import CurrentStaffConsole, StaffConsole
+from nodes.web.base.state import Console, CurrentConsole
+from nodes.web.staff.money.settlement import Number
 
-_COLUMNS = "name", "account", "amount", "currency", "reference", "window", "paid_out_at", "transaction_id"
-_SEARCH_PAGE_SIZE = 500
+_PERIODS_MAX = 36
+"""Older windows are paid out from their own pages."""
+_UNSETTLED = pb.PAYOUT_STATE_IN_DOUBT, pb.PAYOUT_STATE_RETURNED, pb.PAYOUT_STATE_OPEN, pb.PAYOUT_STATE_OWED
+"""The states that may need attention, the most urgent first."""
 
-router = APIRouter(prefix="/settlement/{number}/payouts")
+_RunId = Annotated[str, Path(pattern="^[A-Za-z0-9_-]{1,64}$")]
+_Bank = Annotated[str, Query(pattern="^[A-Za-z0-9_-]*$")]
+_Window = Annotated[int, Query(ge=0, lt=2**63)]
 
-
-@dataclass(frozen=True)
-class Payout:
-    """The state of one account's payout for a window. Amounts are in minor units."""
-
-    result: pb.FundingResult
-    """The preview of withdrawing the whole balance, or the payout if it has committed."""
-    is_paid: bool
-    name: str
-    closing_minor: int
-    withdrawals: list[Payment]
-    """The account's committed withdrawals since the window was closed."""
-
-    @property
-    def account(self) -> str:
-        """The account, written ``user@BANK``."""
-        return self.result.row.account
-
-    @property
-    def is_inactive(self) -> bool:
-        """Whether the payout is blocked because the account is frozen or closed."""
-        return self.result.error_code == pb.FUNDING_ERROR_INACTIVE_ACCOUNT
-
-    @property
-    def withdrawn_minor(self) -> int:
-        """The sum of the withdrawals since the window was closed."""
-        return sum(withdrawal.amount_minor for withdrawal in self.withdrawals)
-
-    @property
-    def owed_minor(self) -> int:
-        """The part of the closing balance that this window's payout still has to cover."""
-        return 0 if self.is_paid else max(0, self.closing_minor - self.withdrawn_minor)
-
-    @property
-    def payable_minor(self) -> int:
-        """The part of `owed_minor` that can be withdrawn now."""
-        is_blocked = self.result.error or self.result.outcome == OUTCOME_COMMITTED
-        return 0 if is_blocked else min(self.owed_minor, self.result.row.amount_minor)
+router = APIRouter()
 
 
-def _to_batch(number: int, amounts_minor: Mapping[str, int]) -> pb.FundingBatch:
-    """Return the withdrawals of an amount from each account."""
-    batch = pb.FundingBatch(kind=TRANSACTION_KIND_WITHDRAWAL, key=payout_key(number))
-    for line, (account, amount_minor) in enumerate(amounts_minor.items(), 1):
-        batch.rows.add(**payout_row(number, account, amount_minor, line)._asdict())
-    return batch
+class _Group(NamedTuple):
+    """The payouts that are in one state."""
+
+    state: int
+    payouts: list[pb.Payout]
 
 
-async def _read_window(console: StaffConsole, session: Session, number: int) -> settlement_pb2.Window:
-    query = settlement_pb2.GetWindowRequest(number=number)
-    window = (await session.call(console, lambda gateway: gateway.settlement.GetWindow, query)).window
-    if window.state == settlement_pb2.WINDOW_STATE_OPEN:
-        raise NotFound(f"window {number} has no payouts, because it is still open")
-    return window
+def _group(payouts: Iterable[pb.Payout]) -> list[_Group]:
+    """Group payouts by state, the most urgent first. Within a group, the unusual payouts come first."""
+    groups: dict[int, list[pb.Payout]] = {state: [] for state in _UNSETTLED}
+    for payout in sorted(payouts, key=lambda payout: (not payout.notes, payout.name.casefold(), payout.account)):
+        groups.setdefault(payout.state, []).append(payout)
+    ordered = sorted(groups.items(), key=lambda group: group[0] == pb.PAYOUT_STATE_LEFT_OUT)
+    return [_Group(state, members) for state, members in ordered if members]
 
 
-async def _read_withdrawals(console: StaffConsole, session: Session, after: int) -> dict[str, list[Payment]]:
-    """Return the committed withdrawals after a sequence number, by account."""
-    withdrawals = defaultdict[str, list[Payment]](list)
-    query = operator_pb2.SearchPaymentsRequest(
-        kind=TRANSACTION_KIND_WITHDRAWAL, outcome=OUTCOME_COMMITTED, page_size=_SEARCH_PAGE_SIZE
-    )
+def _needs_attention(payout: pb.Payout) -> bool:
+    is_recent = clock.now_us() - payout.withdrawn_at.ToMicroseconds() <= PAYOUT_OPEN_US_MAX
+    return not (payout.state == pb.PAYOUT_STATE_OPEN and is_recent)
+
+
+async def _list_payouts(console: Console, session: Session, query: pb.ListPayoutsRequest) -> list[pb.Payout]:
+    payouts: list[pb.Payout] = []
     while True:
-        found = await session.call(
-            console, lambda gateway: gateway.operator.SearchPayments, query, deadlines.slow_call_s
+        listed = await session.call(
+            console, lambda gateway: gateway.payouts.ListPayouts, query, deadlines.slow_call_s
         )
-        for row in found.payments:
-            if row.sequence > after:
-                withdrawals[row.payment.payer_account].append(row.payment)
-        if found.next_before <= after:
-            return withdrawals
-        query.before = found.next_before
+        payouts += listed.payouts
+        if not listed.next_page_token:
+            return payouts
+        query.page_token = listed.next_page_token
 
 
-async def _read_payouts(console: StaffConsole, session: Session, window: settlement_pb2.Window) -> list[Payout]:
-    """Return the payout of each stall, by name. Raises `ClientError`, also if a stall's bank is unavailable."""
-    stalls = await read_stalls(console, session, window.number, STATEMENT_TIMEOUT_S)
-    withdrawals = await _read_withdrawals(console, session, window.until_sequence)
-    # The cluster cannot withdraw from a bank that has left, or that keeps its own ledger.
-    owed = {stall.account: stall for stall in stalls if not (stall.is_bank_retired or stall.has_own_ledger)}
-    # A list of release 3.1.0 may have used a payout's row ID, and only the stored reason tells the two apart.
-    reason = PAYOUT_REASON.format(window.number)
-    paid = {it.transaction_id: owner for owner, found in withdrawals.items() for it in found if it.memo == reason}
-    # A payout must stay in the spreadsheet even if its owner is no longer a stall.
-    if not (whole_balances := dict.fromkeys([*owed, *paid.values()], 0)):
-        return []
-    query = pb.PreviewBatchRequest(batch=_to_batch(window.number, whole_balances))
-    preview = await session.call(
-        console, lambda gateway: gateway.funding.PreviewBatch, query, deadlines.slow_call_s
+async def _get_run(console: Console, session: Session, run_id: str) -> pb.PayoutRun:
+    query = pb.GetPayoutRunRequest(run_id=run_id)
+    return (await session.call(console, lambda gateway: gateway.payouts.GetPayoutRun, query)).run
+
+
+async def _preview(console: Console, session: Session, bank: str, window: int) -> pb.PreviewPayoutRunResponse:
+    query = pb.PreviewPayoutRunRequest(bank=bank, window=window)
+    return await session.call(
+        console, lambda gateway: gateway.payouts.PreviewPayoutRun, query, deadlines.slow_call_s
     )
-    payouts = []
-    for result in preview.results:
-        stall = owed.get(result.row.account)
-        name, closing_minor = (stall.merchant_name, int(stall.closing_minor)) if stall else (result.name, 0)
-        is_paid = not result.error and paid.get(result.transaction_id) == result.row.account
-        payouts.append(Payout(result, is_paid, name, closing_minor, withdrawals.get(result.row.account, [])))
-    return [payout for payout in payouts if payout.is_paid or payout.account in owed]
 
 
-async def _find_unfinished(console: StaffConsole, session: Session, number: int) -> proposal_pb2.Proposal | None:
-    """Return a proposal that may still pay out takings that a payout for this window would also count."""
+async def _list_proposals(console: Console, session: Session) -> proposal_pb2.ListProposalsResponse:
     query = proposal_pb2.ListProposalsRequest()
-    listed = await session.call(console, lambda gateway: gateway.proposals.ListProposals, query)
-    for proposal in listed.proposals:
-        if proposal.payout_window and proposal.state in (
-            proposal_pb2.PROPOSAL_STATE_WAITING,
-            proposal_pb2.PROPOSAL_STATE_RUNNING,
-        ):
-            return proposal
-        # An interrupted payout for this window has the same row IDs, so it is safe to propose the rest again.
-        if proposal.payout_window not in (0, number) and proposal.can_finish:
-            return proposal
-    return None
+    return await session.call(console, lambda gateway: gateway.proposals.ListProposals, query)
 
 
-@router.get("")
-async def show_payouts(
-    request: Request, console: CurrentStaffConsole, session: CurrentSession, number: Number
-) -> Response:
-    """Show what each stall is owed for a closed window, or what it has been paid."""
-    window = await _read_window(console, session, number)
-    unfinished = await _find_unfinished(console, session, number)
-    payouts = await _read_payouts(console, session, window)
-    context = {"window": summary_to_json(window), "payouts": payouts, "unfinished": unfinished}
-    return page(request, "payouts.html.j2", 200, **context)
+def _open_by_run(listed: proposal_pb2.ListProposalsResponse) -> dict[str, proposal_pb2.Proposal]:
+    """Return the proposals that are waiting or running, or that can be finished, by the ID of their run."""
+    states = proposal_pb2.PROPOSAL_STATE_WAITING, proposal_pb2.PROPOSAL_STATE_RUNNING
+    return {
+        proposal.payout_run_id: proposal
+        for proposal in listed.proposals
+        if proposal.payout_run_id and (proposal.state in states or proposal.can_finish)
+    }
 
 
-@router.post("", dependencies=[requires_role_for("FundingService/RunBatch")])
-async def pay_out(
-    request: Request,
-    console: CurrentStaffConsole,
-    session: CurrentSession,
-    number: Number,
-    stall: Annotated[list[str], Form(default_factory=list)],
-) -> Response:
-    """Pay out the ticked stalls, or propose to. Each ``stall`` is ``ACCOUNT=MINOR``. It is safe to repeat."""
+async def _name_periods(console: Console, session: Session) -> dict[int, str]:
+    """Return the names of the latest closed windows by their numbers, newest first."""
+    query, zone = settlement_pb2.ListWindowsRequest(page_size=_PERIODS_MAX), ZoneInfo(console.config.time_zone)
+    listed = await session.call(console, lambda gateway: gateway.settlement.ListWindows, query)
+    return {window.number: name_period(window, zone) for window in listed.windows if window.HasField("closed_at")}
+
+
+async def _answer(request: Request, response: Awaitable[Response]) -> Response:
+    """Return ``response``, or show its error inside the form."""
     try:
-        window = await _read_window(console, session, number)
-        # The proposals are read first, so that one which ends meanwhile is found among the withdrawals.
-        if await _find_unfinished(console, session, number):
-            raise FailedPrecondition("another payout has been proposed and is not finished; reload this page")
-        if amounts_minor := _check_amounts(stall, await _read_payouts(console, session, window)):
-            order = pb.RunBatchRequest(batch=_to_batch(number, amounts_minor))
-            await session.call(console, lambda gateway: gateway.funding.RunBatch, order, deadlines.slow_call_s)
+        return await response
     except (Unauthenticated, PermissionDenied):
         raise
     except ClientError as error:
         problem = to_problem(error)
         return page(request, "payouts_answer.html.j2", problem.status, problem=problem)
-    return load_page(f"/settlement/{number}/payouts")
 
 
-def _check_amounts(ticked: list[str], payouts: Iterable[Payout]) -> dict[str, int]:
-    """Return the amounts that the operator saw, without the stalls that are paid. Raises `ClientError`."""
-    if not ticked:
-        raise InvalidArgument("tick at least one stall")
-    by_account, amounts_minor = {payout.account: payout for payout in payouts}, {}
-    for account, _, minor in (value.partition("=") for value in ticked):
-        payout = by_account.get(account)
-        if payout and payout.is_paid:
-            continue
-        if not (payout and re.fullmatch("[1-9][0-9]{0,18}", minor) and int(minor) <= payout.payable_minor):
-            raise FailedPrecondition(
-                f"the amount for {account} has changed, so nothing was paid; reload this page"
-            )
-        amounts_minor[account] = int(minor)
-    return amounts_minor
-
-
-@router.get("/export")
-async def export_payouts(
-    console: CurrentStaffConsole, session: CurrentSession, number: Number, dialect: Dialect = "standard"
+@router.get("/payouts")
+async def show_payouts(
+    request: Request, console: CurrentConsole, session: CurrentSession, after: str = ""
 ) -> Response:
-    """Download a window's committed payouts, from which the accountant transfers the real money."""
+    """Show what needs attention, who is waiting to be paid, and a page of the runs. ``after`` is a page token."""
+    query = pb.ListPayoutRunsRequest(page_token=after)
+    listed = await session.call(console, lambda gateway: gateway.payouts.ListPayoutRuns, query)
+    unsettled = await _list_payouts(console, session, pb.ListPayoutsRequest(states=_UNSETTLED))
+    requests: dict[str, pb.PayoutRun | None] = {}
+    for bank in console.config.banks:
+        try:
+            requests[bank] = (await _preview(console, session, bank, 0)).run
+        except (Unauthenticated, PermissionDenied):
+            raise
+        except ClientError:  # The other banks and the runs are still of use, and the preview's page says why.
+            requests[bank] = None
+    context: dict[str, object] = {"listed": listed, "groups": _group(filter(_needs_attention, unsettled))}
+    context |= {"requests": requests, "periods": await _name_periods(console, session)}
+    proposals = _open_by_run(await _list_proposals(console, session))
+    return page(request, "payouts.html.j2", 200, open_proposals=proposals, words=words, **context)
 
-    def to_row(payout: Payout) -> Row:
-        result, currency, zone = payout.result, console.config.currency, ZoneInfo(console.config.time_zone)
-        times = (it.decided_at for it in payout.withdrawals if it.transaction_id == result.transaction_id)
-        reference = f"{PAYOUT_REASON.format(number)} Ref {short_reference(result.transaction_id)}"
-        cells = payout.name, payout.account, Amount(result.row.amount_minor, currency), currency, reference
-        return *cells, number, next((at.ToDatetime(zone) for at in times), None), result.transaction_id
+
+@router.get("/settlement/{number}/payouts")
+async def redirect_to_preview(_: CurrentSession, number: Number) -> Response:
+    """Keep the links of release 3.1 working."""
+    return redirect(f"/payouts/new?{urlencode({'window': number})}")
+
+
+@router.get("/payouts/new")
+async def show_preview(
+    request: Request, console: CurrentConsole, session: CurrentSession, bank: _Bank = "", window: _Window = 0
+) -> Response:
+    """Show whom a run would pay, and whom it would leave out. The window 0 stands for the members."""
+    bank = bank or next(iter(console.config.banks), "")
+    context: dict[str, object] = {"bank": bank, "window": window, "words": words}
+    context["periods"] = await _name_periods(console, session)
+    try:
+        preview = await _preview(console, session, bank, window)
+    except (Unauthenticated, PermissionDenied):
+        raise
+    except ClientError as error:
+        problem = to_problem(error)
+        return page(request, "payouts_preview.html.j2", problem.status, problem=problem, **context)
+    proposals = await _list_proposals(console, session)
+    context |= {"run": preview.run, "groups": _group(preview.payouts), "open_proposals": _open_by_run(proposals)}
+    return page(request, "payouts_preview.html.j2", 200, needs_approval=proposals.second_approver, **context)
+
+
+@router.post("/payouts/new", dependencies=[requires_role_for("PayoutService/PlanPayoutRun")])
+async def plan_run(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    excluded: Annotated[list[str], Form(default_factory=list)],
+    bank: _Bank = "",
+    window: _Window = 0,
+) -> Response:
+    """Plan a run, and propose it.
+
+    A plan can differ from its preview. Without a second approver, nobody else would read it, so the operator gets
+    the run's page, and starts it there.
+    """
+
+    async def plan() -> Response:
+        order = pb.PlanPayoutRunRequest(bank=bank, window=window, excluded_accounts=excluded)
+        planned = await session.call(
+            console, lambda gateway: gateway.payouts.PlanPayoutRun, order, deadlines.slow_call_s
+        )
+        if (await _list_proposals(console, session)).second_approver:
+            return await _start(console, session, planned.run.id)
+        return load_page(f"/payouts/{planned.run.id}")
+
+    return await _answer(request, plan())
+
+
+@router.post("/payouts/resolve", dependencies=[requires_role_for("PayoutService/ResolvePayouts")])
+async def resolve_payouts(  # noqa: PLR0913, PLR0917 - the fields of the form
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    payout: Annotated[list[str], Form(default_factory=list)],
+    whole_run: Annotated[str, Form()] = "",
+    resolution: Annotated[str, Form()] = "",
+    reason: Annotated[str, Form()] = "",
+) -> Response:
+    """Resolve the ticked payouts, or all of the run ``whole_run``. It is safe to repeat."""
+
+    async def resolve() -> Response:
+        name = f"PAYOUT_RESOLUTION_{resolution.removesuffix('_in_cash').upper()}"
+        if not (payout or whole_run) or name not in pb.PayoutResolution.keys():  # noqa: SIM118 - not a dict
+            raise InvalidArgument("tick at least one payout, and choose what has become of it")
+        order = pb.ResolvePayoutsRequest(
+            payout_ids=() if whole_run else payout, run_id=whole_run, resolution=name, reason=reason
+        )
+        order.is_cash = resolution.endswith("_in_cash")
+        resolved = await session.call(
+            console, lambda gateway: gateway.payouts.ResolvePayouts, order, deadlines.slow_call_s
+        )
+        run_ids = {payout.run_id for payout in resolved.payouts}
+        return load_page(f"/payouts/{run_ids.pop()}".rstrip("/") if len(run_ids) == 1 else "/payouts")
+
+    return await _answer(request, resolve())
+
+
+async def _render_run(
+    request: Request, console: Console, session: Session, run_id: str, status: int = 200, **context: object
+) -> Response:
+    run, proposals = await _get_run(console, session, run_id), await _list_proposals(console, session)
+    payouts = await _list_payouts(console, session, pb.ListPayoutsRequest(run_id=run_id))
+    context |= {"run": run, "groups": _group(payouts), "periods": await _name_periods(console, session)}
+    context |= {"proposal": _open_by_run(proposals).get(run_id), "needs_approval": proposals.second_approver}
+    return page(request, "payouts_run.html.j2", status, words=words, **context)
+
+
+@router.get("/payouts/{run_id}")
+async def show_run(request: Request, console: CurrentConsole, session: CurrentSession, run_id: _RunId) -> Response:
+    """Show a run with its file and all of its payouts."""
+    return await _render_run(request, console, session, run_id)
+
+
+@router.get("/payouts/{run_id}/progress")
+async def show_progress(
+    request: Request, console: CurrentConsole, session: CurrentSession, run_id: _RunId
+) -> Response:
+    """Show how far a run has come, or load its page again once it is sealed."""
+    run = await _get_run(console, session, run_id)
+    if run.state == pb.PAYOUT_RUN_STATE_SEALED:
+        return load_page(f"/payouts/{run_id}")
+    return page(request, "payouts_progress.html.j2", 200, run=run, words=words)
+
+
+async def _start(console: Console, session: Session, run_id: str) -> Response:
+    order = pb.StartPayoutRunRequest(run_id=run_id)
+    await session.call(console, lambda gateway: gateway.payouts.StartPayoutRun, order, deadlines.slow_call_s)
+    return load_page(f"/payouts/{run_id}")
+
+
+@router.post("/payouts/{run_id}/start", dependencies=[requires_role_for("PayoutService/StartPayoutRun")])
+async def start_run(
+    request: Request, console: CurrentConsole, session: CurrentSession, run_id: _RunId
+) -> Response:
+    """Start a planned run or finish an interrupted one, or propose to. It is safe to repeat."""
+    return await _answer(request, _start(console, session, run_id))
+
+
+@router.post("/payouts/{run_id}/file", dependencies=[requires_role_for("PayoutService/DownloadPayoutFile")])
+async def download_file(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    run_id: _RunId,
+    known_downloads: Annotated[int, Form()] = 0,
+    dialect: Annotated[Dialect, Form()] = "standard",
+) -> Response:
+    """Download the file for the real bank, which is the spreadsheet if the run has no pain.001 file.
+
+    A browser does not reload a page after a download. If the run has more downloads than the form's page has
+    shown, the operator therefore gets the page with its warning instead.
+    """
+    if len((await _get_run(console, session, run_id)).downloads) != known_downloads:
+        return await _render_run(request, console, session, run_id, 409)
+    try:
+        order = pb.DownloadPayoutFileRequest(run_id=run_id)
+        file = await session.call(
+            console, lambda gateway: gateway.payouts.DownloadPayoutFile, order, deadlines.slow_call_s
+        )
+    except (Unauthenticated, PermissionDenied):
+        raise
+    except ClientError as error:
+        problem, is_waiting = to_problem(error), error.reason == "NOT_SHIPPED"
+        return await _render_run(
+            request, console, session, run_id, problem.status, problem=problem, is_waiting=is_waiting
+        )
+    if not file.content:
+        return await export_run(console, session, run_id, dialect)
+    headers = {"Content-Disposition": f'attachment; filename="{file.file_name}"'}
+    return Response(file.content, headers=headers, media_type="application/xml")
+
+
+@router.get("/payouts/{run_id}/export")
+async def export_run(
+    console: CurrentConsole, session: CurrentSession, run_id: _RunId, dialect: Dialect = "standard"
+) -> Response:
+    """Download the spreadsheet of a run's payouts whose money has been withdrawn."""
 
     async def pages() -> RowPages:
-        payouts = await _read_payouts(console, session, await _read_window(console, session, number))
-        yield (to_row(payout) for payout in payouts if payout.is_paid)
+        run = await _get_run(console, session, run_id)
+        payouts = await _list_payouts(console, session, pb.ListPayoutsRequest(run_id=run_id))
+        yield payout_spreadsheet.to_rows(payouts, run.currency, ZoneInfo(console.config.time_zone))
 
-    return await download_csv(f"payouts-window-{number}", _COLUMNS, pages(), dialect)
+    return await download_csv(f"payouts-{run_id}", payout_spreadsheet.COLUMNS, pages(), dialect)

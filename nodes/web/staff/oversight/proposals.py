@@ -50,12 +50,16 @@ class StepGroup(NamedTuple):
     total_minor: int
 
 
-def group_steps(steps: Sequence[pb.ProposalStep]) -> list[StepGroup]:
-    """Group steps so that the exceptions come first: the declined steps, and then the smallest groups."""
+def group_steps(steps: Sequence[pb.ProposalStep], *, is_ranked: bool = False) -> list[StepGroup]:
+    """Group steps so that the exceptions come first: the declined steps, and then the smallest groups.
+
+    With ``is_ranked``, the gateway has already put the exceptions first, so the size of a group is ignored.
+    """
     groups: dict[tuple[str, int], list[pb.ProposalStep]] = {}
     for step in steps:
         groups.setdefault((step.action, step.state), []).append(step)
-    ordered = sorted(groups.values(), key=lambda group: (group[0].state != pb.STEP_STATE_DECLINED, len(group)))
+    ordered = [*groups.values()] if is_ranked else sorted(groups.values(), key=len)
+    ordered.sort(key=lambda group: group[0].state != pb.STEP_STATE_DECLINED)
     return [StepGroup(group, sum(step.amount_minor for step in group)) for group in ordered]
 
 
@@ -101,7 +105,7 @@ async def show_proposal(
             )
             payment = PaymentView.from_proto(traced.traces[0].payment)
     context = {"proposal": proposal, "transaction": transaction, "payment": payment, "waiting_proposals": waiting}
-    groups = group_steps(proposal.steps if proposal else ())
+    groups = group_steps(proposal.steps, is_ranked=bool(proposal.payout_run_id)) if proposal else []
     status = 200 if proposal else 404
     return page(request, "proposals_details.html.j2", status, **context, groups=groups, link=_link)
 
