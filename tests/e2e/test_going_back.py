@@ -105,3 +105,48 @@ def test_the_weekly_check_finds_wrong_turnover_and_a_recovery_repairs_it(campus)
     assert campus.report("recover", "--yes")["recovered"] == ["gateway"]
     campus.up()
     wait_until(lambda: "audit_failed" not in warnings(), "the backup after the start has ended the warning")
+
+
+def test_going_back_keeps_a_downloaded_file_and_freezes_its_accounts_until_staff_say_what_the_bank_paid(
+    campus, tmp_path
+):
+    def list_payouts():
+        with connect_gateway(load_config(campus.folder / "cluster.yaml")) as gateway:
+            return {name: next(gateway.list_payouts(user=name)) for name in ibans}
+
+    def list_accounts():
+        found = (campus.report("account", "ls", "--of", name)["accounts"][0] for name in ibans)
+        return [(int(account["posted_minor"]), "frozen" in account["status"].lower()) for account in found]
+
+    ibans = {"bar": "NL91ABNA0417164300", "cafe": "AT611904300234573201"}
+    for name, iban in ibans.items():
+        campus.run("user", "add", name, "--invite", "--account=UNI", f"--merchant={name}")
+        campus.run("user", "iban", name, f"--set={iban}", f"--account-holder={name}")
+        campus.run("account", "deposit", f"{name}@UNI", "10", "--reason=takings", f"--id={name}")
+    moment_s = int(time.time()) + 1
+    wait_until(lambda: time.time() > moment_s, "the moment has passed")
+    campus.run("account", "deposit", "cafe@UNI", "5", "--reason=forged", "--id=forged")
+    campus.run("settlement", "close", "1")
+    pay = "payout", "run", "--stalls=1", f"--out={tmp_path}", "--yes"
+    campus.run(*pay)
+    campus.run("down")
+
+    plan = campus.run("recover", "--to", f"{datetime.fromtimestamp(moment_s, UTC):%FT%TZ}", "--yes").stderr
+    assert ("bar@UNI, cafe@UNI" in plan, "cluster account withdraw" in plan) == (True, False)
+    campus.up()
+    bar, cafe = list_payouts().values()
+    assert list_accounts() == [(1000, True)] * 2
+    campus.run("payout", "download", bar.run_id, f"--out={tmp_path / 'again'}", expect=1)
+    campus.run("account", "unfreeze", "bar@UNI", "--reason=a mistake")
+    campus.run("settlement", "close", "1")
+    campus.run(*pay, expect=1)
+
+    campus.run("payout", "resolve", "bank-paid", cafe.id, "--reason=on the statement")
+    campus.run("payout", "resolve", "bank-did-not-pay", bar.id, "--reason=rejected")
+    assert (list_accounts(), list_payouts()["cafe"].shortfall_minor) == ([(1000, False), (0, False)], 500)
+    campus.run(*pay)
+    assert list_accounts() == [(0, False)] * 2
+    with connect_gateway(load_config(campus.folder / "cluster.yaml")) as gateway:
+        books = gateway.get_reconciliation("UNI")
+    assert books.surplus_minor == books.explained_minor
+    campus.run("audit")

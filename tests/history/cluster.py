@@ -105,7 +105,7 @@ def create_cluster(outside: Path) -> Iterator[HistoryCluster]:
         ca, certificate, key = files_of(outside, "node")
         cluster.set_ledger("SBI", {"url": url, "ca": ca, "certificate": certificate, "key": key})
         with cluster.settings() as settings:
-            del settings["console"], settings["demo"]
+            del settings["demo"]
             # It is about noon in this zone, so no daily limit starts again during the tests. It is never UTC.
             settings["time_zone"] = f"Etc/GMT{datetime.now(UTC).hour - 12 or 1:+d}"
             settings["gateway"]["payment_timeout"] = "20s"
@@ -133,12 +133,13 @@ class Clients(ExitStack):
         assert self.shop_http.log_in()
         self.callback(self.shop_http.delete, "/v1/sessions/current")
 
-    def connect(self, api_key: str | None = None) -> Client:
-        return self.enter_context(Client(self._address, self.cluster.folder / "certs", "shell", api_key=api_key))
+    def connect(self, api_key: str | None = None, certificate: str = "shell") -> Client:
+        certs = self.cluster.folder / "certs"
+        return self.enter_context(Client(self._address, certs, certificate, api_key=api_key))
 
-    def log_in(self, user: str, password: str = "") -> Client:
+    def log_in(self, user: str, password: str = "", certificate: str = "shell") -> Client:
         """Return a client whose session ends with these connections. The default is the demo password."""
-        client = self.connect()
+        client = self.connect(certificate=certificate)
         client.login(user, password or f"{user}123")
         self.callback(client.logout)
         return client

@@ -238,6 +238,16 @@ def reconciliations(clients):
 
 
 @observation
+def payouts(clients):
+    operator = clients.operator
+    return {
+        "runs": _listing(operator.list_payout_runs(), lambda run: f"window {run.window}"),
+        "payouts": {user: list(operator.list_payouts(user=user)) for user in ("cafe", "lena", "mia")},
+        "destinations": {user: operator.get_payout_destination(user) for user in ("cafe", "lena", "mia")},
+    }
+
+
+@observation
 def bank_totals(clients):
     return clients.operator.collect_totals()
 

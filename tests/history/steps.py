@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from interbank import ClientError, MandateTerms, NewApiKey
 from interbank.names import payment_id_from_key, transaction_id_from_key
-from interbank.v1 import access_pb2, account_pb2, admin_pb2, api_key_pb2, payment_pb2
+from interbank.v1 import access_pb2, account_pb2, admin_pb2, api_key_pb2, payment_pb2, payout_pb2, payout_pb2_grpc
 from nodes.core.models import Kind, Reason
 from nodes.security.passwords import hash_password
 from orchestrator.config.paths import ClusterFolder
@@ -219,6 +219,47 @@ def import_statement(clients: Clients, _: str) -> Any:
     return clients.cluster.run("account", "deposit-statement", str(path), *options, expect=3)
 
 
+def ask_for_payout(user: str, iban: str) -> Action:
+    def action(clients: Clients, _: str) -> Any:
+        client = clients.log_in(user, FIRST_PASSWORD, certificate="console")
+        asked = payout_pb2.RequestPayoutRequest(iban=iban, holder=user.title(), password=FIRST_PASSWORD)
+        return client._query(lambda: payout_pb2_grpc.PayoutServiceStub(client._channel).RequestPayout, asked)
+
+    return action
+
+
+def pay_out(*options: str) -> Action:
+    """Plan, start and download a run."""
+    return lambda clients, name: clients.cluster.report(
+        "payout", "run", "--bank=HDFC", f"--out={clients.cluster.outside / name}", "--yes", "--by=eve", *options
+    )
+
+
+def import_payouts(clients: Clients, _: str) -> Any:
+    """Import the statement that sends the café's payout, and sends and returns lena's."""
+    day = f"{datetime.now(UTC):%F}"
+    cafe, lena = (next(clients.operator.list_payouts(user=user)).end_to_end_id for user in ("cafe", "lena"))
+    entries = (
+        camt.payout_debit(day, "20", cafe),
+        camt.payout_debit(day, "7", lena),
+        camt.payout_return(day, "7", lena),
+    )
+    content = camt.file_of(*entries, opening="100060").replace(b'"EUR"', b'"INR"')
+    (path := clients.cluster.outside / "payouts.xml").write_bytes(content)
+    return clients.cluster.run("account", "deposit-statement", str(path), "--yes", "--by=eve", expect=None)
+
+
+def put_back(user: str) -> Action:
+    def action(clients: Clients, _: str) -> str:
+        asked = payout_pb2.ResolvePayoutsRequest(
+            resolution="PAYOUT_RESOLUTION_PUT_BACK", actor="eve", reason="why"
+        )
+        asked.payout_ids.append(next(clients.operator.list_payouts(user=user)).id)
+        return payout_pb2.PayoutState.Name(clients.operator.resolve_payouts(asked).payouts[0].state)
+
+    return action
+
+
 def close_window(number: int) -> Action:
     return lambda clients, _: clients.operator.close_window(number, "eve")
 
@@ -334,7 +375,20 @@ HISTORY = [
     once("settle-2", command("settlement", "settle", "2", "--reference=RTGS 2", "--by=priya"), Kind.SETTLEMENT),
     # Window 3 is only closed, and window 4 stays open. ICICI owes 100 for both together.
     Step("unsettled", pay("alice@ICICI", "bob@HDFC", "70"), Kind.PAYMENT),
+    once("add-cafe", add_user("cafe", "HDFC", 2000), Kind.OPEN),
+    once("cafe-is-stall", change_user("cafe", merchant={"name": "Café"})),
+    once("iban-of-cafe", command("user", "iban", "cafe", "--set=NL91ABNA0417164300", "--account-holder=Café")),
     Step("close-3", close_window(3)),
+    # The café's payout is sent, lena's is returned, mia's is put back, and mia asks again.
+    once("stall-run", pay_out("--stalls=3", "--exclude=shop@HDFC"), Kind.WITHDRAWAL),
+    once("add-lena", add_user("lena", "HDFC", 700), Kind.OPEN),
+    once("add-mia", add_user("mia", "HDFC", 300), Kind.OPEN),
+    once("lena-asks", ask_for_payout("lena", "DE02120300000000202051")),
+    once("mia-asks", ask_for_payout("mia", "AT611904300234573201")),
+    once("member-run", pay_out("--members"), Kind.WITHDRAWAL),
+    once("payout-statement", import_payouts),
+    once("put-back", put_back("mia"), Kind.DEPOSIT),
+    once("mia-asks-again", ask_for_payout("mia", "DE02500105170137075030")),
     once("cursor", lambda clients, _: list(clients.bob.events())[-1].cursor),
     Step("newest", pay("alice@ICICI", "bob@HDFC", "30"), Kind.PAYMENT),
     # The steps after the backup only withdraw access, which a restore must not give back.
@@ -426,6 +480,8 @@ PROBES: dict[str, tuple[Action, str]] = {
     "charge-late": (charge("late-mandate", "1"), "mandate_revoked"),
     "charge-stolen": (charge("stolen-mandate", "1"), "mandate_revoked"),
     "refund-rest-of-charge": (order("shop", "refund", "charge"), "committed"),
+    "put-back-sent": (put_back("cafe"), "FailedPrecondition"),
+    "put-back-returned": (put_back("lena"), "PAYOUT_STATE_PUT_BACK"),
     "receive-webhook": (_receive_webhook, "signed with the same secret"),
     "settle-everything": (_settle_everything, "0 owed"),
 }

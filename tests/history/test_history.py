@@ -102,6 +102,12 @@ def test_only_the_credentials_that_were_not_withdrawn_work(sqlite):
 
 
 @pytest.mark.ci
+def test_the_history_has_a_sent_a_returned_and_a_resolved_payout(sqlite):
+    found = {user: own["0"]["state"] for user, own in sqlite.original["payouts"]["payouts"].items()}
+    assert found == {"cafe": "PAYOUT_STATE_SENT", "lena": "PAYOUT_STATE_RETURNED", "mia": "PAYOUT_STATE_PUT_BACK"}
+
+
+@pytest.mark.ci
 def test_a_repeated_order_returns_the_recorded_outcome(sqlite):
     for name, repeated in sqlite.original["repeats"].items():
         assert isinstance(repeated, dict), f"{name}: {repeated}"
@@ -150,7 +156,7 @@ def test_transactions_are_listed_and_explained_with_their_links(cluster):
 @pytest.mark.ci
 def test_the_history_survives_a_restart_an_audit_and_a_backup(cluster):
     start(cluster)
-    assert "money OK 29,626.00 INR" in cluster.run("audit").stdout
+    assert "money OK 29,629.00 INR" in cluster.run("audit").stdout
     cluster.run("backup")
     assert "the cluster is up" in cluster.run("recover", "--yes", expect=1).stderr
     assert_unchanged(cluster)
