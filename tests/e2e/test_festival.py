@@ -237,7 +237,7 @@ def test_every_guest_is_repaid_exactly_once_despite_kills_and_a_returned_transfe
     assert_books(festival, members=1000, payouts=0)
     unlucky = guests[0]
     wallet = log_in(festival.wallet_url, unlucky.user)
-    assert wallet.get("/account/payout").attribute("[data-state]", "data-state") == "sent"
+    assert "Sent on" in wallet.get("/account/payout").texts(".items li")[0]
     [back] = [transfer for transfer in transfers if transfer.iban == unlucky.iban]
     import_statement(festival, camt.payout_return(today(), str(back.amount), back.reference, back.iban))
     assert_books(festival, members=1000, payouts=unlucky.amount)

@@ -2480,6 +2480,24 @@ def test_top_ups_offers_to_upload_a_statement_only_if_a_bank_has_an_iban(cluster
         assert "/top-ups/statement" in dave.get("/top-ups").text
 
 
+def test_the_payouts_that_need_attention_come_first_and_an_auditor_cannot_resolve_them(cluster, visit):
+    def add(listed):
+        for state in "OWED", "OPEN", "RETURNED", "IN_DOUBT":
+            payout = listed.payouts.add(state=f"PAYOUT_STATE_{state}", name=HOSTILE, holder=HOSTILE, iban="DE1")
+            payout.run_id, payout.notes[:] = "" if state == "OWED" else state, range(1, 9)
+        listed.payouts.add(state="PAYOUT_STATE_OPEN", run_id="recent").withdrawn_at.GetCurrentTime()
+
+    with cluster.gateway.intercepting("payouts.ListPayouts", edit=add):
+        dave, eve = visit("dave").get("/payouts"), visit("eve").get("/payouts")
+    found = [part.get("id") or part.get("href") for part in dave.select(".attention strong a, main > div[id]")]
+    assert found == ["/payouts/IN_DOUBT#in-doubt", "returned", "/payouts/OPEN#open", "owed"]
+    assert (len(dave.select(POST_FORMS)), eve.select(POST_FORMS), len(eve.select("#returned, #owed"))) == (
+        2,
+        [],
+        2,
+    )
+
+
 def test_a_line_of_the_reconciliation_lists_its_items_page_by_page(cluster, visit):
     def lengthen(listed):
         for _ in range(30):
