@@ -93,11 +93,11 @@ def today():
     return str(datetime.now(UTC).date())
 
 
-def import_statement(festival, *entries):
+def import_statement(festival, *entries, expect=0):
     """Import everything that the real bank has booked so far, as a treasurer's overlapping downloads do."""
     festival.entries += entries
     (path := festival.config.folder.root / "statement.xml").write_bytes(camt.file_of(*festival.entries))
-    festival.run("account", "deposit-statement", path, "--yes")
+    festival.run("account", "deposit-statement", path, "--yes", expect=expect)
 
 
 def assert_books(festival, *, members, payouts):
@@ -239,7 +239,7 @@ def test_every_guest_is_repaid_exactly_once_despite_kills_and_a_returned_transfe
     wallet = log_in(festival.wallet_url, unlucky.user)
     assert "Sent on" in wallet.get("/account/payout").texts(".items li")[0]
     [back] = [transfer for transfer in transfers if transfer.iban == unlucky.iban]
-    import_statement(festival, camt.payout_return(today(), str(back.amount), back.reference, back.iban))
+    import_statement(festival, camt.payout_return(today(), str(back.amount), back.reference, back.iban), expect=3)
     assert_books(festival, members=1000, payouts=unlucky.amount)
 
     page.goto("/payouts")

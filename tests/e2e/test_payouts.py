@@ -12,8 +12,10 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
+from anyio.from_thread import start_blocking_portal
 from playwright.sync_api import expect
 
+from interbank import NotStarted
 from interbank.v1.admin_pb2 import AddUserRequest
 from nodes.core.closed_loop.batches import payout_row
 from nodes.core.validation import format_payment_id
@@ -21,8 +23,9 @@ from nodes.gateway.services.bulk_funding.attempts import Series
 from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.registry.apply import apply_declarations
 from orchestrator.config.cluster_yaml import load_config
+from orchestrator.config.ports import reserve_port
 from tests.support.browser import assert_accessible, button
-from tests.support.pages import HOSTILE, Visitor
+from tests.support.pages import HOSTILE, Visitor, serve_console
 from tests.support.registry import cached_hash
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
@@ -172,6 +175,19 @@ def test_staff_resolve_one_payout_and_then_all_the_others(cluster):
     assert [rows[stall]["state"] for stall in stalls] == ["paid_by_hand", "put_back", "put_back"]
     offered = offers(cluster, close_window(cluster))
     assert [offered.get(stall) for stall in stalls] == [None, "₹10.00", "₹10.00"]
+
+
+@pytest.mark.ci
+def test_a_download_that_waits_for_the_shipment_says_so_and_can_be_repeated(cluster):
+    stall = add_stall(cluster, "10")
+    run = pay_out(cluster, close_window(cluster), stall)
+    address, waiting = f"localhost:{reserve_port()}", NotStarted("not shipped")
+    waiting.reason = "NOT_SHIPPED"
+    with start_blocking_portal() as portal, serve_console(portal, cluster.config, address) as (gateway, _):
+        with gateway.intercepting("payouts.DownloadPayoutFile", error=waiting):
+            page = Visitor(f"http://{address}", cluster.dave.cookies).get(run).form("/file").submit()
+        assert (len(page.select("#not-shipped")), page.select("#downloads")) == (1, [])
+        assert len(read_rows(page.form("/file").submit())) == 1
 
 
 def upload_list(cluster, content, kind="withdrawal", reason="why", **options):

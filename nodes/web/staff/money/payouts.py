@@ -140,8 +140,8 @@ async def show_payouts(
     return page(request, "payouts.html.j2", 200, open_proposals=proposals, words=words, **context)
 
 
-@router.get("/settlement/{number}/payouts")
-async def redirect_to_preview(_: CurrentSession, number: Number) -> Response:
+@router.get("/settlement/{number}/payouts", dependencies=[requires_role_for("PayoutService/PreviewPayoutRun")])
+async def redirect_to_preview(number: Number) -> Response:
     """Keep the links of release 3.1 working."""
     return redirect(f"/payouts/new?{urlencode({'window': number})}")
 
