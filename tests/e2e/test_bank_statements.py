@@ -16,6 +16,7 @@ import pytest
 from playwright.sync_api import expect
 
 from interbank.v1.bank_statement_pb2 import ListUnmatchedTransfersRequest
+from nodes.core.closed_loop.payouts import end_to_end_id
 from nodes.core.closed_loop.top_up import reference_of
 from orchestrator.admin.client import connect_gateway
 from orchestrator.config.cluster_yaml import load_config
@@ -354,3 +355,17 @@ def test_a_daily_job_that_is_repeated_after_a_kill_credits_each_transfer_once(ca
     assert gains(campus, before) == dict.fromkeys(MEMBERS, 10_000)
     assert RealBank(campus).opening == bank.opening + 2000
     assert "all records agree" in campus.run("audit")
+
+
+def test_a_credit_that_names_a_payout_is_no_top_up_and_cannot_be_assigned(campus, operators, bank):
+    (olga, omar), before = operators, balances(campus)
+    text = f"{reference_of('m1@UNI')} {end_to_end_id('a' * 24)}"
+    expect(preview(olga, bank.file(bank.transfer(text, "12.34", 1))).locator("#payout-faults")).to_be_visible()
+    button(olga, "Import the statement").click()
+    accept(olga, omar)
+    assert not gains(campus, before)
+    olga.goto("/top-ups")
+    olga.get_by_role("row").filter(has_text="€12.34").get_by_role("link").click()
+    expect(olga.get_by_role("heading", name="Dismiss it")).to_be_visible()
+    expect(olga.get_by_role("heading", name="Assign it to a member")).to_have_count(0)
+    wait_until(lambda: "payout_mismatch" in campus.run("status", "-o", "json", expect=None), "the warning")
