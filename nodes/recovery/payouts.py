@@ -62,7 +62,7 @@ async def list_doubts(store: GatewayStore) -> list[Doubt]:
     return sorted(doubts, key=lambda doubt: (doubt.run_id, doubt.account))
 
 
-async def _page_payouts(store: GatewayStore) -> AsyncIterator[Sequence[Payout]]:
+async def _page_payouts(store: GatewayStore) -> AsyncIterator[list[Payout]]:
     async for change in store.tables.snapshot([PAYOUT]):
         for page in pages(change.rows, _PAGE):
             yield page

@@ -118,6 +118,9 @@ class StepBack(Struct, kw_only=True):
     undismissed: list[str] = []
     """The amount and the booking date of each bank transfer whose dismissal is undone."""
     payouts_in_doubt: list[Doubt] = []
+    dropped_payout_runs: list[str] = []
+    """The runs that were started later, and that nobody has downloaded."""
+    unfinished_payout_runs: list[str] = []
 
     def note(self, repair: Repair, name: str) -> None:
         """Add a user or an account to ``repairs``."""
@@ -450,7 +453,17 @@ async def _take_payouts_back(back: _Histories, _: str) -> None:
     store, result = back.store, back.result
     for user in await take_payouts_back(store, back.latest, back.at_us, back.sequence):
         result.note(Repair.PAYOUT_DESTINATION, user)
+    kept = {run.id: run for run in await store.tables.payouts.runs()}
+    started = [run.id for run in await back.latest.tables.payouts.runs() if run.started_at_us]
+    result.dropped_payout_runs = [run_id for run_id in started if run_id not in kept]
+    result.unfinished_payout_runs = [run.id for run in kept.values() if not run.sealed_at_us]
     result.payouts_in_doubt = await list_doubts(store)
+    await _freeze_doubts(back)
+
+
+async def _freeze_doubts(back: _Histories) -> None:
+    """Freeze each account that has got back the money of a payout in doubt, unless it is frozen anyway."""
+    store, result = back.store, back.result
     doubts = await store.tables.payouts.in_states([PayoutState.IN_DOUBT])
     closed, frozen, freezes = {*result.repairs.get(Repair.ACCOUNT_CLOSED, ())}, set[str](), list[Decision]()
     last_sequence, now_us = (await store.chain_head()).last_sequence, time.time_ns() // 1000

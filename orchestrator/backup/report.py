@@ -247,7 +247,7 @@ def _describe_step_back(back: StepBack) -> Iterator[str]:
         yield f"{problem}: {', '.join(names)}."
         yield f"  {remedy}."
     yield from _describe_transfers(back)
-    yield from _describe_doubts(back.payouts_in_doubt, are_frozen=True)
+    yield from _describe_payouts(back)
     if back.unretired:
         yield f"warning: these banks were retired later, but return as members: {', '.join(back.unretired)}."
         yield "  If `cluster retire` has revoked a bank's certificate, run `cluster certs rotate BANK` first."
@@ -268,6 +268,16 @@ def _describe_transfers(back: StepBack) -> Iterator[str]:
     if back.undismissed:
         yield f"These bank transfers are no longer dismissed: {_first_names(back.undismissed)}."
         yield "  If staff have already sent one back or booked it by hand, it must not move money a second time."
+
+
+def _describe_payouts(back: StepBack) -> Iterator[str]:
+    if back.dropped_payout_runs:
+        yield f"These payout runs were never downloaded, and are dropped: {', '.join(back.dropped_payout_runs)}."
+        yield "  Their money is owed again, and the next run pays it. Make no transfer from their spreadsheets."
+    if back.unfinished_payout_runs:
+        yield f"These payout runs are not finished: {', '.join(back.unfinished_payout_runs)}."
+        yield "  Finish them under Payouts in the console, or with `cluster payout run`."
+    yield from _describe_doubts(back.payouts_in_doubt, are_frozen=True)
 
 
 def _describe_doubts(doubts: Sequence[Doubt], *, are_frozen: bool) -> Iterator[str]:

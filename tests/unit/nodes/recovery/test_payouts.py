@@ -130,6 +130,7 @@ def test_a_later_run_that_nobody_has_downloaded_is_dropped_and_its_requests_are_
     result = go_back(site)
     assert (states(site, *payouts), read(site, lambda it: it.runs())) == ([None, None], [])
     assert (account(site), result.dropped.payouts) == ((0, False), [])
+    assert result.step_back.dropped_payout_runs == ["run"]
     assert read(site, lambda it: it.load_destination("bob")).requested_at_us == 2
 
 
