@@ -74,11 +74,6 @@ class Row(NamedTuple):
     is_cash: bool = False
 
 
-def payout_key(window: int) -> str:
-    """Return the batch key of a window's payout."""
-    return _PAYOUT_KEY.format(window)
-
-
 def payout_window(key: str) -> int:
     """Return the window that a batch with this key pays out, or 0 if the batch is not a payout."""
     found = re.fullmatch(_PAYOUT_KEY.format("([1-9][0-9]{0,18})"), key)

@@ -118,7 +118,7 @@ async def _read_accounts(
         query.page_token = listed.next_page_token
 
 
-async def read_stalls(
+async def _read_stalls(
     console: StaffConsole, session: Session, number: int, timeout_s: float
 ) -> list[pb.WindowAccount]:
     """Return a window's figures for the merchants who are not cashiers, by name. Raises `ClientError`."""
@@ -158,7 +158,7 @@ async def window(
         deadlines.slow_call_s,
     )
     try:
-        stalls = await read_stalls(console, session, number, deadlines.slow_call_s)
+        stalls = await _read_stalls(console, session, number, deadlines.slow_call_s)
     except (Unavailable, DeadlineExceeded):  # The banks must be able to settle without the stalls' figures.
         stalls = None
     report = report_to_json(found.window, found.balances)

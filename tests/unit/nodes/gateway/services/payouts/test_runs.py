@@ -12,7 +12,7 @@ from interbank.v1 import payout_pb2 as pb
 from interbank.v1 import proposal_pb2
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED
 from nodes.common.clock import clock
-from nodes.core.closed_loop.batches import payout_key, payout_row
+from nodes.core.closed_loop.batches import payout_row
 from nodes.core.closed_loop.payout_plans import PLAN_LIFETIME_US
 from nodes.core.closed_loop.payouts import (
     DestinationSource,
@@ -302,7 +302,7 @@ async def test_two_windows_and_a_batch_of_an_earlier_release_pay_the_same_taking
     await office.change("alice", Kind.DEPOSIT, 5 * OPENING_MINOR)
     run_ids = await office.plan(window=1), await office.plan(window=2)
     row = payout_row(1, "alice@HDFC", OPENING_MINOR, 1)._asdict()
-    batch = {"kind": Kind.WITHDRAWAL, "key": payout_key(1), "rows": [row]}
+    batch = {"kind": Kind.WITHDRAWAL, "key": "payout-window-1", "rows": [row]}
     calls = *map(office.start, run_ids), desk.call(OPERATOR, "RunBatch", batch=batch, actor="root")
     *_, refused = await asyncio.gather(*calls, return_exceptions=True)
     assert [await office.outcomes(run_id) for run_id in run_ids] == [{"alice": "OPEN"}, {"alice": "OWED_LESS"}]

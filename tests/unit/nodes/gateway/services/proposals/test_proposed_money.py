@@ -12,7 +12,7 @@ from interbank.v1 import proposal_pb2 as pb
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED
 from nodes.bank_statements.transfers import request_import
 from nodes.common.clock import clock
-from nodes.core.closed_loop.batches import payout_key, payout_row
+from nodes.core.closed_loop.batches import payout_row
 from nodes.core.models import Kind, Reason, VoteKind
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.bank_statements.service import BankStatementService
@@ -91,7 +91,7 @@ def listing(*rows, kind=Kind.DEPOSIT, key="may", has_ids=False):
 
 def payout(account=ALICE, amount_minor=500, window=1, **changes):
     row = payout_row(window, account, amount_minor, 1)._replace(**changes)._asdict()
-    batch = {"kind": Kind.WITHDRAWAL, "key": payout_key(window), "rows": [row]}
+    batch = {"kind": Kind.WITHDRAWAL, "key": f"payout-window-{window}", "rows": [row]}
     return funding_pb2.RunBatchRequest(batch=batch, actor="root")
 
 
@@ -141,7 +141,7 @@ async def test_a_single_change_cannot_use_a_derived_id(desk, method, fields):
 async def test_a_list_with_the_name_of_a_payout_neither_completes_nor_blocks_it(desk, office):
     await office.change(ALICE, Kind.DEPOSIT, 500)
     await office.close_window(1)
-    named = listing((ALICE, 1), kind=Kind.WITHDRAWAL, key=payment_id_from_key(payout_key(1)))
+    named = listing((ALICE, 1), kind=Kind.WITHDRAWAL, key=payment_id_from_key("payout-window-1"))
     proposal = await desk.propose("RunBatch", named)
     assert not (await office.accept(proposal)).payout_window
     for amount_minor in 1, 499:
@@ -161,7 +161,7 @@ async def test_a_list_with_the_name_of_a_payout_neither_completes_nor_blocks_it(
         (payout(reason="Paid in cash"), InvalidArgument),
         (payout(row_id=f"payout/1/{BOB}"), InvalidArgument),
         (payout(row_id=""), InvalidArgument),
-        (listing((ALICE, 5), key=payout_key(1)), InvalidArgument),
+        (listing((ALICE, 5), key="payout-window-1"), InvalidArgument),
     ],
 )
 @pytest.mark.parametrize("is_cashier", [False, True])
