@@ -34,7 +34,7 @@ def describe_note(note: int) -> str:
     return NOTE_TEXTS[Note(1 << note - 1)]
 
 
-def state_name(state: int) -> str:
+def state_name(state: pb.PayoutState.ValueType) -> str:
     """Return a `PayoutState` in words, such as ``in doubt``."""
     return pb.PayoutState.Name(state).removeprefix("PAYOUT_STATE_").replace("_", " ").lower()
 

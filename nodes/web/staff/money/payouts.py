@@ -210,7 +210,10 @@ async def resolve_payouts(  # noqa: PLR0913, PLR0917 - the fields of the form
         if not (payout or whole_run) or name not in pb.PayoutResolution.keys():  # noqa: SIM118 - not a dict
             raise InvalidArgument("tick at least one payout, and choose what has become of it")
         order = pb.ResolvePayoutsRequest(
-            payout_ids=() if whole_run else payout, run_id=whole_run, resolution=name, reason=reason
+            payout_ids=() if whole_run else payout,
+            run_id=whole_run,
+            resolution=pb.PayoutResolution.Value(name),
+            reason=reason,
         )
         order.is_cash = resolution.endswith("_in_cash")
         resolved = await session.call(
