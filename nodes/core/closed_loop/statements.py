@@ -288,7 +288,8 @@ class _Books:
         may_fill = part.closing_minor is not None and (
             new or not self.find_absent(part, {it.id for it in entries})
         )
-        filled = self._fill(part, gap_minor, _total(new) + gap_minor if is_earlier else 0) if may_fill else []
+        surplus_minor = _total(new) + gap_minor if is_earlier else 0
+        filled = self._fill(part, new, gap_minor, surplus_minor) if may_fill else []
         if filled or (self.account and not new and last <= account.imported_through):
             return _Verdict(entries, start, filled=filled)
         if part.closing_minor is None or (part.opening_minor is None and not self.account):
@@ -297,17 +298,23 @@ class _Books:
             return verdict._replace(fault=RefusalCode.DOES_NOT_CONTINUE)
         return verdict
 
-    def _fill(self, part: Part, gap_minor: int, surplus_minor: int) -> list[Correction]:
-        """Return the changes to the corrections that make a part fit, or nothing.
+    def _fill(self, part: Part, new: list[BankTransfer], gap_minor: int, surplus_minor: int) -> list[Correction]:
+        """Return the changes to the corrections that make a part with ``new`` entries fit, or nothing.
 
         Corrections on the part's days must explain ``gap_minor``, by which the part misses its closing balance.
         A later correction must absorb ``surplus_minor``, by which the part would change the later balances.
         """
-        first, last = part.days
+        (first, last), new_dates = part.days, {it.booking_date for it in new}
         within = [it for it in self.open_corrections() if first <= it.booking_date <= last]
+        # Of two equal corrections, the wrong one would move money between months. So prefer a gap in which a new
+        # entry lies, and then the later gap, because the part may have begun after the earlier one's entries.
+        within.sort(
+            key=lambda it: (any(it.since_date <= day <= it.booking_date for day in new_dates), it.since_date),
+            reverse=True,
+        )
         # A correction that no download can fill, such as that of a forgery, must not block the others.
-        newest = within[-_COMBINED_MAX:]
-        groups = (group for size in range(len(newest), 1, -1) for group in combinations(newest, size))
+        likeliest = within[:_COMBINED_MAX]
+        groups = (group for size in range(len(likeliest), 1, -1) for group in combinations(likeliest, size))
         # The largest group comes first, or two filled gaps that cancel each other would both stay open.
         choices = chain([(), tuple(within)], groups, combinations(within, 1))
         chosen = next((them for them in choices if sum(it.amount_minor for it in them) == -gap_minor), None)

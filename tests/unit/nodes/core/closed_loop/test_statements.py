@@ -93,6 +93,14 @@ CASES = {
     "a file from before the start": ([part(20, A6), FIRST], "B"),
     "a file across the start": ([part(20, A6), part(0, A, A6, B7)], "BKN"),
     "the morning before a start in mid-day": ([part(20, B), part(0, A, B, A6)], "BKN"),
+    "a day that returns to the balance of its start": (
+        [part(20, closing_date=A.booking_date), part(0, A, A, FEE)],
+        "BBB",
+    ),
+    "the same from that start": (
+        [part(20, closing_date=A.booking_date), part(0, A, A, FEE), part(20, A, FEE)],
+        "NN",
+    ),
     "a pending and a foreign entry": (
         [part(0, replace(A, is_booked=False), replace(A, currency="USD"), A)],
         "PNN",
@@ -231,6 +239,26 @@ def test_a_download_also_fills_two_gaps_that_cancel_each_other():
     account.upload(part(126, later[3]), difference_minor=-60)
     account.upload(part(20, A6, B7, C8, *later))
     assert account.unfilled() == [-500]
+
+
+def test_of_two_equal_corrections_a_download_fills_the_one_whose_entry_it_has():
+    days = [A, entry("ben", 30, 6), C8, entry("dora", 30, 9), entry("emil", 11, 11)]
+    account = Account()
+    account.upload(FIRST)
+    account.upload(part(50, C8), difference_minor=30)
+    account.upload(part(125, days[-1]), difference_minor=30)
+    assert account.upload(part(50, *days[2:])) == "KNK"
+    assert [it.booking_date for it in account.corrections.values() if not it.is_filled] == [C8.booking_date]
+
+
+def test_a_gap_is_filled_rather_than_a_later_equal_correction_that_stands_for_no_entry():
+    account, last = Account(), entry("emil", 11, 11)
+    account.upload(FIRST)
+    account.upload(part(50, C8), difference_minor=30)
+    account.upload(part(95, entry("forger", -30, 9)))
+    account.upload(part(95, last), difference_minor=30)
+    assert account.upload(part(20, B7, C8, last)) == "DKK"
+    assert [it.booking_date for it in account.corrections.values() if not it.is_filled] == [last.booking_date]
 
 
 def test_the_days_of_an_earlier_release_are_paired_or_left_to_staff():
