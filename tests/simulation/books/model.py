@@ -146,13 +146,26 @@ class Records:
         """Return the entries that an import of the file would add."""
         return self.count_since_start(file.entries) - self.counted
 
+    def _read_start(self, file: File) -> Counter[Key]:
+        """Return the new entries as far as the balances show them, for a file that may span a start in mid-day.
+
+        They show only the balance at which the account starts. If the first day had that balance at the file's
+        beginning or at its end as well, the same files would result from a start there.
+        """
+        first_day = [entry for entry in file.entries if entry.key.day == self.first_day]
+        unknown, new = count_keys(first_day) - self.counted, self.find_new(file)
+        since_start = self.count_since_start(first_day) - self.counted
+        if total(unknown) == total(since_start):
+            return new | unknown
+        return new if total(since_start) else new - since_start
+
     def count_since_start(self, entries: Iterable[Entry]) -> Counter[Key]:
         """Return the keys of the entries that the opening balance does not include."""
         return count_keys(entry for entry in entries if entry.position >= self.first_position)
 
     def add(self, file: File) -> bool | None:
         """Import a file regardless, and return whether the cluster must accept it, or None if it may choose."""
-        keys, new = count_keys(file.entries), self.find_new(file)
+        keys, new = count_keys(file.entries), self._read_start(file)
         if self.end is None:
             self.first_day, self.opening_minor, self.end = file.first_day, file.opening_minor, file.start
             self.first_position = file.start.position
