@@ -24,6 +24,8 @@ class LedgerConnection(FakeConnection):
         super().__init__(name)
         store = run_without_loop(database_at(folder / f"{name}.db").open_bank(name))
         self.state, self.is_silent, self._held = run_without_loop(bank_batch.load_state(name, store)), False, []
+        self.users = {"alice", "bob"}
+        """The users whose balances it reports."""
         openings = dict.fromkeys(("alice", "bob"), OPENING_MINOR)
         run_without_loop(bank_batch.open_accounts(self.state, openings, "INR", now_us=1))
 
@@ -61,7 +63,7 @@ class LedgerConnection(FakeConnection):
                 self._engine.bank_responded(self.name, bank_pb2.TransactResponse(votes=votes))
 
     def _accounts(self):
-        return run_without_loop(self.state.store.load_accounts({"alice", "bob"}))
+        return run_without_loop(self.state.store.load_accounts(self.users))
 
     def gains(self):
         """Return how much alice and bob have gained."""

@@ -4,7 +4,7 @@ The records are read in steps, while payments, deposits and imports continue. De
 those up to the cut count. An entry does change when its deposit commits, so the open entries are read first: a
 deposit up to the cut belongs to one of them, or its entry is already closed. An import can add entries anywhere,
 so the entries are added up again if the real account has changed between two steps. A payout, too, records its
-withdrawal only afterwards, so the withdrawals of the runs that are under way are read first.
+withdrawal only afterwards, so the withdrawals of the leavers and of the runs under way are read first.
 """
 
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
@@ -332,7 +332,8 @@ class Books:
 async def _read_unrecorded_withdrawals(engine: PaymentEngine, cut: Cut) -> dict[int, Payout]:
     async def read(run_id: str, after: str, state: ReadState) -> str:
         page = await state.store.tables.payouts.of_run(run_id, after, _STEP_PAYOUTS)
-        series = {it: Series.of_payout(it.id) for it in page if not it.withdrawal_id}
+        waiting = (it for it in page if it.bank == cut.bank and not (it.withdrawal_id or it.is_in_doubt))
+        series = {it: Series.of_payout(it.id) for it in waiting}
         await load_series(state.store, series.values())
         for payout, attempts in series.items():
             if (outcome := attempts.outcome()) and outcome.is_committed and outcome.sequence <= cut.window.until:
@@ -340,10 +341,12 @@ async def _read_unrecorded_withdrawals(engine: PaymentEngine, cut: Cut) -> dict[
         return page[-1].id if page else ""
 
     found = dict[int, Payout]()
-    for run in await engine.read(lambda state: state.store.tables.payouts.unsealed_runs()):
-        after = await engine.read(partial(read, run.id, "")) if run.started_at_us and run.bank == cut.bank else ""
-        while after:
-            after = await engine.read(partial(read, run.id, after))
+    runs = await engine.read(lambda state: state.store.tables.payouts.unsealed_runs())
+    # A leaver's claim has no run.
+    for run_id in "", *(run.id for run in runs if run.started_at_us and run.bank == cut.bank):
+        after = ""
+        while after := await engine.read(partial(read, run_id, after)):
+            pass
     return found
 
 

@@ -9,6 +9,7 @@ from uuid import uuid4
 import pytest
 from msgspec.structs import replace
 
+from interbank.v1 import admin_pb2, payout_pb2
 from interbank.v1 import bank_statement_pb2 as statements
 from interbank.v1 import reconciliation_pb2 as pb
 from nodes.bank_statements.transfers import request_import
@@ -26,12 +27,14 @@ from nodes.core.closed_loop.payouts import (
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.reconciliation import Line
 from nodes.core.models import BY_OPERATOR, THE_BANK, Consent, Kind, Transaction
-from nodes.core.users.registry import Bank
+from nodes.core.users.registry import Bank, RegistryChange
 from nodes.gateway.batch import close_window, store_window
 from nodes.gateway.services.bank_statements.payouts import match_recorded_entries
 from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.attempts import Series
 from nodes.gateway.services.bulk_funding.funder import Funder
+from nodes.gateway.services.payouts.erasure import adopt_claims
+from nodes.gateway.services.payouts.service import PayoutService
 from nodes.gateway.services.reconciliation.monitor import BooksMonitor
 from nodes.gateway.services.reconciliation.service import ReconciliationService
 from nodes.rpc.context import set_caller
@@ -652,3 +655,168 @@ async def test_a_payout_is_owed_even_in_an_interrupted_run_and_overdue_after_a_w
     assert (await office.lines())["PAYOUTS"] == 500
     for office.today in 6, 7:
         assert ("payout_overdue HDFC" in await office.warnings()) == (office.today == 7)
+
+
+# -- leavers --------------------------------------------------------------------
+
+
+class Leaver(Payouts):
+    """Carol, who has 300 of the real account's 2,000, and whom the real services let leave and pay out."""
+
+    def __init__(self, office):
+        super().__init__(office)
+        gateway, self.ids = office.gateway, []
+        self.payouts = PayoutService(office.engine, gateway.audit, gateway.access, gateway.submitter)
+
+    async def join(self):
+        await self.office.add("carol")
+        self.office.banks["HDFC"].users.add("carol")
+        await self.office.pay("alice", "carol", 300)
+        await self.upload()
+        return self
+
+    async def call(self, method, **fields):
+        set_caller(OPERATOR)
+        return await getattr(self.payouts, method)(getattr(payout_pb2, f"{method}Request")(**fields), None)
+
+    async def leave(self):
+        fields = {"name": "carol", "balances": [{"bank": "HDFC", "amount_minor": 300}], "idempotency_key": "form"}
+        request = admin_pb2.OffboardUserRequest(**fields, **CAROLS_ACCOUNT, actor="dave", reason="why")
+        await self.office.gateway.call("OffboardUser", request)
+
+    async def leave_as_in_3_1(self):
+        async def list_withdrawal(state):
+            carol = replace(
+                (await state.store.registry.load_users(["carol"]))["carol"], unpaid_withdrawals=("row",)
+            )
+            change = RegistryChange(0, "dave", "why", clock.now_us())
+            await store_registry_change(state.store, state.chain, change, [carol])
+
+        await self.office.engine.query(list_withdrawal)
+        await self.office.withdraw("carol", 300, payment_id=Series.of_row_id("row").first_id)
+
+    async def plan(self):
+        run_id = (await self.call("PlanPayoutRun", bank="HDFC", actor="dave")).run.id
+        self.ids += [payout.id for payout in (await self.call("ListPayouts", run_id=run_id)).payouts]
+        return run_id
+
+    async def pay_out(self, run_id=""):
+        run_id = run_id or await self.plan()
+        await self.call("StartPayoutRun", run_id=run_id, actor="dave")
+        await self.call("DownloadPayoutFile", run_id=run_id, actor="dave")
+
+    async def resolve_owed(self, resolution, **fields):
+        found = (await self.call("ListPayouts", user="carol")).payouts
+        ids = [payout.id for payout in found if payout.state != payout_pb2.PAYOUT_STATE_REPLACED]
+        fields |= {"resolution": resolution, "actor": "dave", "reason": "why"}
+        await self.call("ResolvePayouts", payout_ids=ids, **fields)
+
+    async def debts(self, window=0):
+        return [(it.kind, it.account, it.amount_minor) for it in await self.office.items(Line.PAYOUTS, window)]
+
+
+CAROLS_ACCOUNT = {"iban": OTHER_IBAN, "holder": "Carol Roe"}
+CAROL_IS_OWED = {"MEMBERS": 1700, "PAYOUTS": 300, "REAL_ACCOUNT": 2000}
+CAROL_IS_PAID = {"MEMBERS": 1700, "REAL_ACCOUNT": 1700}
+ONE_DEBT = [(pb.RECONCILIATION_ITEM_KIND_OPEN_PAYOUT, "carol@HDFC", 300)]
+
+
+@ON_BOTH_DATABASES
+async def test_a_leaver_is_owed_once_before_and_after_a_run_replaces_her_claim_until_the_bank_sends_it(office):
+    carol = await Leaver(office).join()
+    await office.close()
+    await carol.leave()
+    await office.close()
+    assert (await office.lines(), await carol.debts()) == (CAROL_IS_OWED, ONE_DEBT)
+    office.today = 1
+    run_id = await carol.plan()
+    assert (await office.lines(), await carol.debts()) == (CAROL_IS_OWED, ONE_DEBT)
+    await carol.pay_out(run_id)
+    assert (await office.lines(), await carol.debts()) == (CAROL_IS_OWED, ONE_DEBT)
+    assert await carol.upload(carol.entry(-300, 0)) == ["PAYOUT_SENT"]
+    assert (await office.lines(), await carol.debts(), await office.warnings()) == (CAROL_IS_PAID, [], [])
+    assert await office.lines(1) == {"MEMBERS": 2000, "REAL_ACCOUNT": 2000}
+    assert (await office.lines(2), await carol.debts(2)) == (CAROL_IS_OWED, ONE_DEBT)
+
+
+@ON_BOTH_DATABASES
+async def test_a_leaver_is_owed_even_if_a_crash_has_kept_her_withdrawal_out_of_her_claim(office, monkeypatch):
+    async def order_and_crash(*arguments):
+        await original(*arguments)
+        raise ConnectionAbortedError
+
+    carol, original = await Leaver(office).join(), Funder.order_payouts
+    monkeypatch.setattr(Funder, "order_payouts", order_and_crash)
+    with pytest.raises(ConnectionAbortedError):
+        await carol.leave()
+    assert (await office.lines(), await carol.debts()) == (CAROL_IS_OWED, ONE_DEBT)
+    assert await office.lines(bank="ICICI") == {"MEMBERS": 2000, "STARTING_SURPLUS": -2000}
+
+
+@ON_BOTH_DATABASES
+@pytest.mark.parametrize("left_on", [-1, 0], ids=["before the first statement", "after it"])
+async def test_a_leaver_of_3_1_is_owed_once_from_the_month_of_her_departure(office, left_on):
+    carol = await Leaver(office).join()
+    office.today = left_on
+    await carol.leave_as_in_3_1()
+    office.today = 0
+    await office.close()
+    for _ in range(2):
+        await adopt_claims(office.engine)
+        assert await office.lines() == await office.lines(1) == CAROL_IS_OWED
+        assert await carol.debts() == ONE_DEBT
+
+
+@ON_BOTH_DATABASES
+@pytest.mark.parametrize("is_adopted", [False, True])
+@pytest.mark.parametrize(
+    ("is_cash", "line", "minor"), [(False, "OTHER_WITHDRAWALS", 300), (True, "CASH_IN_OFFICE", -300)]
+)
+async def test_a_claim_that_is_paid_by_hand_stays_owed_in_earlier_months(office, is_adopted, is_cash, line, minor):
+    carol = await Leaver(office).join()
+    await (carol.leave_as_in_3_1() if is_adopted else carol.leave())
+    await adopt_claims(office.engine)
+    await office.close()
+    await carol.resolve_owed(PayoutResolution.PAID_BY_HAND, is_cash=is_cash)
+    assert await office.lines() == {"MEMBERS": 1700, "REAL_ACCOUNT": 2000, line: minor}
+    assert await office.lines(1) == CAROL_IS_OWED
+
+
+@ON_BOTH_DATABASES
+@pytest.mark.parametrize("is_returned", [False, True], ids=["rejected", "returned"])
+async def test_a_leavers_failed_payout_is_owed_once_through_its_replacement_and_no_month_changes(
+    office, is_returned
+):
+    async def close_month():
+        months.append(await office.lines())
+        await office.close()
+        office.today += 1
+
+    carol, months = await Leaver(office).join(), []
+    await carol.leave()
+    await carol.pay_out()
+    if is_returned:
+        await carol.upload(carol.entry(-300, 0))
+        await close_month()
+        assert await carol.upload(carol.entry(300, 0, is_return=True)) == ["PAYOUT_RETURNED"]
+    await close_month()
+    await carol.resolve_owed(PayoutResolution.PUT_BACK)  # Her account is closed, so it is owed again.
+    await close_month()
+    await carol.pay_out()
+    assert await carol.debts() == ONE_DEBT
+    await close_month()
+    assert await carol.upload(carol.entry(-300, 1)) == ["PAYOUT_SENT"]
+    assert (await office.lines(), await carol.debts(), await office.warnings()) == (CAROL_IS_PAID, [], [])
+    assert months == [CAROL_IS_PAID] * is_returned + [CAROL_IS_OWED] * 3
+    assert [await office.lines(number + 1) for number in range(len(months))] == months
+
+
+async def test_a_replaced_payout_that_the_bank_sends_after_all_is_a_shortfall(office):
+    carol = await Leaver(office).join()
+    await carol.leave()
+    await carol.pay_out()
+    await carol.resolve_owed(PayoutResolution.PUT_BACK)
+    await carol.pay_out()
+    assert await carol.upload(carol.entry(-300, 1), carol.entry(-300, 0)) == ["PAYOUT_SENT", "PAYOUT_PAID_TWICE"]
+    assert await office.lines() == {"MEMBERS": 1700, "REAL_ACCOUNT": 1400, "OTHER_DEBITS": -300}
+    assert await office.warnings() == ["payout_mismatch HDFC", "shortfall HDFC"]
