@@ -15,6 +15,7 @@ import pytest
 from interbank.v1.operator_pb2 import GetStatusResponse, OwnLedgerStatus
 from nodes.bank.main import Bank
 from nodes.control.codes import BackupWarning, EventCode, ReasonCode
+from nodes.core.closed_loop.payees import PayeeFault
 from nodes.core.models import Reason
 from nodes.gateway.registry.limits import ConfiguredLimits
 from nodes.gateway.registry.opening import AccountOpener
@@ -30,7 +31,7 @@ def test_the_reference_lists_exactly_the_codes_that_exist():
     codes, reasons = (root / "docs/reference/status-codes.md").read_text().split("## Error reasons")
     assert row.findall(codes) == [*filter(None, (*WarningCode, *ReasonCode, *EventCode, *BackupWarning))]
     source = "".join(path.read_text() for path in (root / "nodes").rglob("*.py"))
-    assert set(row.findall(reasons)) == set(re.findall(r'reason="([A-Z_]+)"', source))
+    assert set(row.findall(reasons)) == {*re.findall(r'reason="([A-Z_]+)"', source), *PayeeFault}
 
 
 def test_a_client_that_ignores_the_codes_receives_the_text_of_a_warning():

@@ -40,6 +40,7 @@ PAGES = (
     "/payments",
     "/payments/{}",
     "/payouts",
+    "/payouts/new",
     "/payouts/{}",
     "/proposals",
     "/proposals/{}",
