@@ -326,7 +326,7 @@ class Play:
                 self._model.records = before
                 self._check()
         else:
-            self._check_new_credits(before, after, is_corrected=is_corrected, is_filling=is_filling)
+            self._check_new_credits(before, after, files, is_corrected=is_corrected, is_filling=is_filling)
         return True
 
     def _name_entries(self, records: Records, files: list[File], request, preview) -> None:
@@ -342,11 +342,14 @@ class Play:
                 checks.require_equal(row.entry.key, entry.key, "the entry of an ID")
                 row.is_counted = True
 
-    def _check_new_credits(self, before: Records, after: Records, *, is_corrected: bool, is_filling: bool) -> None:
+    def _check_new_credits(
+        self, before: Records, after: Records, files: list[File], *, is_corrected: bool, is_filling: bool
+    ) -> None:
         """Require that an import has credited each new top-up, unless the balance does not vouch for it.
 
         A file that fills a gap may leave a known day's credit to staff, for example if it lacks a forged entry.
         Such a file, or a corrected one, may do the same with a credit that could be a known one with another date.
+        Any file must do so if the known one has survived a step back, and the file covers its day but lacks it.
         """
         earlier = self._model.credited_ids()
         listed, recalled = checks.list_unmatched(self._cluster), {row.entry.recalls for row in after.rows.values()}
@@ -354,7 +357,9 @@ class Play:
             key = after.rows[entry_id].entry.key
             if key.amount_minor > 0 and key.reference in MEMBERS:
                 is_known_day = before.end is not None and key.day <= before.end.day
-                must_wait = key in recalled or (is_corrected and is_known_day)
+                file = next(file for file in files if count_keys(file.entries)[key] > before.counted[key])
+                may_be_kept = any(kept[1:] == key[1:] for kept in before.find_lacking(file))
+                must_wait = key in recalled or (is_corrected and is_known_day) or may_be_kept
                 has_twin = any(row.entry.key[1:] == key[1:] for row in before.rows.values())
                 if must_wait or not ((is_filling and is_known_day) or ((is_corrected or is_filling) and has_twin)):
                     checks.require_equal(entry_id in listed, must_wait, f"whether {key} waits for staff")
