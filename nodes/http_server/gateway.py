@@ -49,12 +49,14 @@ behind long-running event streams."""
 class PasskeyPrompt(Problem):
     """Raised if the request must be repeated with the result of a WebAuthn ceremony.
 
-    ``ceremony`` is the kind of ceremony, and ``options`` contains its options as JSON.
+    ``ceremony`` is the kind of ceremony, and ``options`` contains its options as JSON. A request that has
+    already done a part of its work names the path that does the rest in ``resume_at``, and is repeated there.
     """
 
-    def __init__(self, ceremony: Literal["get", "create"], options: str) -> None:
+    def __init__(self, ceremony: Literal["get", "create"], options: str, resume_at: str = "") -> None:
+        self.ceremony, self.options = ceremony, options
         detail = "this action requires your passkey, which works only in the console with JavaScript enabled"
-        super().__init__(428, "passkey_required", detail, ceremony=ceremony, options=options)
+        super().__init__(428, "passkey_required", detail, ceremony=ceremony, options=options, resume_at=resume_at)
 
 
 class Proposed(Exception):

@@ -1,7 +1,8 @@
 // Answers the server's challenges with a passkey, for every form of the console and of the approval page.
 //
 // The server refuses a request that needs a passkey with the status 428 and the options of a ceremony.
-// The script performs the ceremony, and repeats the same request with the credential in a header.
+// The script performs the ceremony, and repeats the same request with the credential in a header. If the refusal names
+// a path in resume_at, the request goes there.
 (() => {
   const HEADERS = { get: "X-Passkey-Credential", create: "X-Passkey-Created" };
   const ROUNDS_MAX = 3; // A further passkey needs a confirmation, its creation, and the request that adds it.
@@ -58,6 +59,7 @@
       try {
         if (!problem.ceremony || round === ROUNDS_MAX) throw new PasskeyProblem(problem.detail);
         answer = { [HEADERS[problem.ceremony]]: await perform(problem.ceremony, JSON.parse(problem.options)) };
+        url = problem.resume_at || url;
       } catch (error) {
         if (!(error instanceof PasskeyProblem)) throw error;
         show(form, error.message);
