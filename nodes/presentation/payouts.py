@@ -12,6 +12,7 @@ NOTE_TEXTS = {
     Note.ENTERED_BY_STAFF: "Staff have entered the IBAN",
     Note.SET_BY_PROPOSER: "The proposer has set the IBAN",
     Note.LOGIN_CHANGED: "The login was changed recently",
+    Note.FAILED_BEFORE: "The last transfer to this IBAN failed",
 }
 LEFT_OUT_TEXTS = {
     LeftOut.NO_IBAN: "There is no IBAN",
@@ -32,6 +33,15 @@ LEFT_OUT_TEXTS = {
 def describe_note(note: int) -> str:
     """Return the text of a `PayoutNote` of payout.proto."""
     return NOTE_TEXTS[Note(1 << note - 1)]
+
+
+def warn_of_execution(run: pb.PayoutRun) -> str:
+    """Return a warning if a statement shows transfers of a run, and otherwise an empty string."""
+    if not run.is_executed:
+        return ""
+    if run.pain_version:
+        return "The bank has already executed this file. Do not upload it, or people are paid twice."
+    return "The bank has already made transfers of this run. Do not make them again."
 
 
 def state_name(state: pb.PayoutState.ValueType) -> str:

@@ -18,9 +18,9 @@ from nodes.core.kinds import ACCOUNT_OPERATIONS, TRANSFERS
 from nodes.core.models import Decision, Kind
 from nodes.core.users.registry import RegistryChange, User, UserRow
 from nodes.storage.columns import Row
-from nodes.storage.gateway_tables import BANK_TRANSFER, IS_PAYOUT_PROBLEM, Select
+from nodes.storage.gateway_tables import BANK_TRANSFER, Select
 from nodes.storage.kind_conditions import IS_OPEN, sql_list
-from nodes.storage.payout_tables import PAYOUT, select_in
+from nodes.storage.payout_tables import IS_PAYOUT_PROBLEM, PAYOUT, select_in
 from nodes.storage.registry_tables import Query
 from nodes.storage.turnover import BILLION
 

@@ -3,12 +3,15 @@
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Any
 
+from nodes.core.closed_loop.bank_transfers import State
 from nodes.core.closed_loop.payouts import Payout, PayoutDestination, PayoutRun, PayoutState
 from nodes.storage.registry_tables import Query
 
 PAYOUT_DESTINATION = "payout_destination"
 PAYOUT_RUN = "payout_run"
 PAYOUT = "payout"
+IS_PAYOUT_PROBLEM = f"payout_state > {State.PAYOUT_SENT:d}"
+"""It selects the returns and the faults, and must match the condition of the index bank_transfer_of_payout."""
 _KEYS_PER_SELECT = 500
 
 _Select = Callable[..., Awaitable[list[Any]]]
@@ -74,6 +77,18 @@ class PayoutReader:
             "SELECT indexed_state, count(*), sum(amount_minor) FROM payout WHERE run_id = $1 GROUP BY 1", run_id
         )
         return {PayoutState(state): (count, int(sum_minor)) for state, count, sum_minor in rows}
+
+    async def is_executed(self, run: PayoutRun) -> bool:
+        """Return whether a statement shows that the real bank has acted on a run, even if not as ordered."""
+        select = f"""
+        SELECT EXISTS (SELECT 1 FROM payout WHERE run_id = $1 AND (sent_date <> '' OR returned_date <> ''))
+        OR EXISTS (
+            SELECT 1 FROM bank_transfer WHERE bank = $2 AND {IS_PAYOUT_PROBLEM} AND NOT is_credit
+            AND $1 IN (payout_reference, (SELECT run_id FROM payout WHERE payout.id = payout_reference))
+        )
+        """  # noqa: S608
+        [(is_found,)] = await self._query(select, run.id, run.bank)
+        return bool(is_found)
 
     async def runs_with(self, states: Iterable[PayoutState]) -> set[str]:
         """Return the IDs of the runs that have a payout in one of the ``states``."""

@@ -11,13 +11,16 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import date, timedelta
 from decimal import Decimal
 from types import SimpleNamespace
+from uuid import uuid4
 
 import pytest
 from playwright.sync_api import expect
 
 from interbank.v1.bank_statement_pb2 import ListUnmatchedTransfersRequest
-from nodes.core.closed_loop.payouts import end_to_end_id
+from interbank.v1.payout_pb2 import PayoutRun, PlanPayoutRunRequest
+from nodes.core.closed_loop.payouts import Note, end_to_end_id
 from nodes.core.closed_loop.top_up import reference_of
+from nodes.presentation.payouts import NOTE_TEXTS, warn_of_execution
 from orchestrator.admin.client import connect_gateway
 from orchestrator.config.cluster_yaml import load_config
 from tests.support import camt
@@ -369,3 +372,74 @@ def test_a_credit_that_names_a_payout_is_no_top_up_and_cannot_be_assigned(campus
     expect(olga.get_by_role("heading", name="Dismiss it")).to_be_visible()
     expect(olga.get_by_role("heading", name="Assign it to a member")).to_have_count(0)
     wait_until(lambda: "payout_mismatch" in campus.run("status", "-o", "json", expect=None), "the warning")
+
+
+@pytest.mark.ci
+def test_operators_with_passkeys_use_every_form_of_the_payouts(campus, operators, bank, tmp_path):  # noqa: PLR0915
+    def set_iban(user, iban):
+        olga.get_by_text("Enter an IBAN").click()
+        for name, value in {"iban": iban, "holder": user, "reason": "by letter"}.items():
+            olga.get_by_role("form", name="Set the IBAN").locator(f"[name={name}]").fill(value)
+        button(olga, "Set the IBAN").click()
+        accept(olga, omar)
+
+    def list_runs():
+        return json.loads(campus.run("payout", "ls", "-o", "json"))["runs"]
+
+    (olga, omar), ibans = operators, ("DE02120300000000202051", "DE02500105170137075030")
+    campus.run("user", "add", "cafe", "--account=UNI", "--merchant=Cafe", "--invite")
+    olga.goto("/users/cafe")
+    set_iban("cafe", "NL91ABNA0417164300")
+    for member in "m18", "m19":
+        campus.run("account", "deposit", f"{member}@UNI", "5", "--reason=allowance", f"--id={uuid4()}")
+    olga.goto("/users/_leave/list")
+    olga.get_by_label("Paste the list").fill(f"m18,{ibans[0]},Anna Schmidt\nm19")
+    button(olga, "Preview").click()
+    confirm(olga, "graduated")
+    accept(olga, omar)
+    olga.goto("/payouts/new")
+    expect(olga.locator("#left-out")).to_contain_text("still owed")
+    olga.goto("/payouts")
+    expect(olga.locator("#owed")).to_contain_text("DE02 1203")
+    olga.locator("#owed tr", has_text="m19").get_by_role("link", name="Enter one").click()
+    set_iban("m19", ibans[1])
+
+    olga.goto("/payouts/new")
+    button(olga, "Propose the run").click()
+    accept(olga, omar)
+    [run] = list_runs()
+    olga.goto(path := f"/payouts/{run['id']}")
+    with olga.expect_download() as file:
+        button(olga, "Download the bank file").click()
+    assert all(iban in file.value.path().read_text() for iban in ibans)
+    download = "payout", "download", run["id"], f"--out={tmp_path}"
+    assert call(campus.folder, *download).stderr.splitlines()[-1].startswith("WARNING")
+
+    sent, rejected = json.loads(campus.run("payout", "show", run["id"], "-o", "json"))["payouts"]
+    debit = camt.booking(bank.day(1), f"-{Decimal(sent['amount_minor']) / 100:.2f}", sent["end_to_end_id"])
+    preview(olga, bank.file(debit))
+    button(olga, "Import the statement").click()
+    accept(olga, omar)
+    warning = warn_of_execution(PayoutRun(is_executed=True, pain_version="09"))
+    printed = call(campus.folder, *download).stderr
+    assert (warning in printed, "Upload" in printed) == (True, False)
+    olga.goto(path)
+    expect(olga.locator("#executed")).to_have_text(warning)
+    expect(olga.locator("#file form")).to_have_count(0)
+
+    olga.get_by_label(f"Resolve: {rejected['account']}").check()
+    olga.get_by_text("Resolve the ticked payouts").click()
+    olga.get_by_label("Put the money back").check()
+    olga.get_by_label("Reason").fill("rejected")
+    button(olga, "Resolve").click()
+    accept(olga, omar)
+    olga.goto("/payouts/new")
+    expect(olga.locator(".unusual", has_text=NOTE_TEXTS[Note.FAILED_BEFORE])).to_be_visible()
+
+    # The form that proposes a stored plan is also the one that finishes a run.
+    with connect_gateway(load_config(campus.folder / "cluster.yaml")) as gateway:
+        planned = gateway.plan_payout_run(PlanPayoutRunRequest(actor="olga"))
+    olga.goto(f"/payouts/{planned.id}")
+    button(olga, "Propose the run").click()
+    accept(olga, omar)
+    assert [run["state"] for run in list_runs()] == ["sealed"] * 2

@@ -119,6 +119,8 @@ class _PayoutNoteEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._Enu
     """The operator who planned the run has also set the IBAN."""
     PAYOUT_NOTE_LOGIN_CHANGED: _PayoutNote.ValueType  # 8
     """The member's login was reset or changed shortly before her request, or since."""
+    PAYOUT_NOTE_FAILED_BEFORE: _PayoutNote.ValueType  # 9
+    """The user's last transfer to this IBAN was returned or put back."""
 
 class PayoutNote(_PayoutNote, metaclass=_PayoutNoteEnumTypeWrapper):
     """Something unusual about a payout."""
@@ -140,6 +142,8 @@ PAYOUT_NOTE_SET_BY_PROPOSER: PayoutNote.ValueType  # 7
 """The operator who planned the run has also set the IBAN."""
 PAYOUT_NOTE_LOGIN_CHANGED: PayoutNote.ValueType  # 8
 """The member's login was reset or changed shortly before her request, or since."""
+PAYOUT_NOTE_FAILED_BEFORE: PayoutNote.ValueType  # 9
+"""The user's last transfer to this IBAN was returned or put back."""
 Global___PayoutNote: typing_extensions.TypeAlias = PayoutNote
 
 class _PayoutLeftOut:
@@ -352,6 +356,7 @@ class Payout(google.protobuf.message.Message):
     REPLACED_BY_FIELD_NUMBER: builtins.int
     IS_ERASED_FIELD_NUMBER: builtins.int
     SHORTFALL_MINOR_FIELD_NUMBER: builtins.int
+    DESTINATION_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The payout's ID."""
     run_id: builtins.str
@@ -406,6 +411,10 @@ class Payout(google.protobuf.message.Message):
     def resolved_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """When they decided it."""
 
+    @property
+    def destination(self) -> Global___PayoutDestination:
+        """Where the next run would pay an owed payout, if that is known. Only `ListPayouts` sets it."""
+
     def __init__(
         self,
         *,
@@ -432,9 +441,10 @@ class Payout(google.protobuf.message.Message):
         replaced_by: builtins.str = ...,
         is_erased: builtins.bool = ...,
         shortfall_minor: builtins.int = ...,
+        destination: Global___PayoutDestination | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["resolved_at", b"resolved_at", "withdrawn_at", b"withdrawn_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "end_to_end_id", b"end_to_end_id", "holder", b"holder", "iban", b"iban", "id", b"id", "is_cash", b"is_cash", "is_erased", b"is_erased", "left_out", b"left_out", "name", b"name", "notes", b"notes", "replaced_by", b"replaced_by", "replaces", b"replaces", "resolution", b"resolution", "resolved_at", b"resolved_at", "resolved_by", b"resolved_by", "returned_date", b"returned_date", "run_id", b"run_id", "sent_date", b"sent_date", "shortfall_minor", b"shortfall_minor", "state", b"state", "withdrawal_id", b"withdrawal_id", "withdrawn_at", b"withdrawn_at"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["destination", b"destination", "resolved_at", b"resolved_at", "withdrawn_at", b"withdrawn_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "destination", b"destination", "end_to_end_id", b"end_to_end_id", "holder", b"holder", "iban", b"iban", "id", b"id", "is_cash", b"is_cash", "is_erased", b"is_erased", "left_out", b"left_out", "name", b"name", "notes", b"notes", "replaced_by", b"replaced_by", "replaces", b"replaces", "resolution", b"resolution", "resolved_at", b"resolved_at", "resolved_by", b"resolved_by", "returned_date", b"returned_date", "run_id", b"run_id", "sent_date", b"sent_date", "shortfall_minor", b"shortfall_minor", "state", b"state", "withdrawal_id", b"withdrawal_id", "withdrawn_at", b"withdrawn_at"]) -> None: ...
 
 Global___Payout: typing_extensions.TypeAlias = Payout
 
@@ -511,6 +521,7 @@ class PayoutRun(google.protobuf.message.Message):
     DOWNLOADS_FIELD_NUMBER: builtins.int
     TOTALS_FIELD_NUMBER: builtins.int
     FILE_DIGEST_FIELD_NUMBER: builtins.int
+    IS_EXECUTED_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The run's ID."""
     bank: builtins.str
@@ -535,6 +546,10 @@ class PayoutRun(google.protobuf.message.Message):
     """
     file_digest: builtins.str
     """The SHA-256 hash of the file in hexadecimal, once the run is sealed."""
+    is_executed: builtins.bool
+    """True if a statement shows one of its payouts as sent or returned, or has a debit that names the run or one of
+    its payouts. The file must then not be uploaded.
+    """
     @property
     def planned_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """When it was planned."""
@@ -574,9 +589,10 @@ class PayoutRun(google.protobuf.message.Message):
         downloads: collections.abc.Iterable[Global___PayoutDownload] | None = ...,
         totals: collections.abc.Iterable[Global___PayoutTotal] | None = ...,
         file_digest: builtins.str = ...,
+        is_executed: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["planned_at", b"planned_at", "sealed_at", b"sealed_at", "started_at", b"started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "currency", b"currency", "debtor_iban", b"debtor_iban", "debtor_name", b"debtor_name", "downloads", b"downloads", "file_digest", b"file_digest", "id", b"id", "message_id", b"message_id", "pain_version", b"pain_version", "planned_at", b"planned_at", "planned_by", b"planned_by", "sealed_at", b"sealed_at", "started_at", b"started_at", "state", b"state", "totals", b"totals", "window", b"window"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "currency", b"currency", "debtor_iban", b"debtor_iban", "debtor_name", b"debtor_name", "downloads", b"downloads", "file_digest", b"file_digest", "id", b"id", "is_executed", b"is_executed", "message_id", b"message_id", "pain_version", b"pain_version", "planned_at", b"planned_at", "planned_by", b"planned_by", "sealed_at", b"sealed_at", "started_at", b"started_at", "state", b"state", "totals", b"totals", "window", b"window"]) -> None: ...
 
 Global___PayoutRun: typing_extensions.TypeAlias = PayoutRun
 

@@ -34,8 +34,8 @@ _RULES = {
 class PayeeError(ValueError):
     """The ``field`` "iban" or "holder" is invalid. The message is logged, so it never quotes the value."""
 
-    def __init__(self, fault: PayeeFault) -> None:
-        super().__init__(_RULES[fault])
+    def __init__(self, fault: PayeeFault, rule: str = "") -> None:
+        super().__init__(rule or _RULES[fault])
         self.fault = fault
         self.field = "holder" if fault is PayeeFault.HOLDER_INVALID else "iban"
 
@@ -56,6 +56,8 @@ def parse_payee(iban: str, holder: str, bank: str, banks: Mapping[str, Bank], cu
         raise PayeeError(PayeeFault.IBAN_OF_OPERATOR)
     if currency == "EUR" and bank in banks and banks[bank].iban and iban[:2] not in _SEPA_COUNTRIES:
         raise PayeeError(PayeeFault.IBAN_OUTSIDE_SEPA)
+    if not holder.strip():
+        raise PayeeError(PayeeFault.HOLDER_INVALID, "is missing: add the name of the person who owns the IBAN")
     try:
         holder = normalize_line(holder, HOLDER_MAX)
     except ValueError:

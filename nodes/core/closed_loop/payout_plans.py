@@ -24,6 +24,7 @@ from nodes.core.closed_loop.payouts import (
     Note,
     Payout,
     PayoutDestination,
+    PayoutResolution,
     PayoutRun,
     PayoutState,
     state_of,
@@ -132,6 +133,20 @@ def has_replaced_login(history: Iterable[User]) -> bool:
     return len(logins) > 1 or any(user.secured_at_us for user in records)
 
 
+def has_failed(iban: str, destination: PayoutDestination | None, payouts: Iterable[Payout]) -> bool:
+    """Return whether the last of a user's transfers to ``iban`` was returned or put back.
+
+    ``payouts`` are newest first. An erased one went to the user's ``destination`` if it is newer than that.
+    """
+    for payout in payouts:
+        is_newer = destination and destination.iban == iban and payout.created_at_us > destination.set_at_us
+        is_transfer = payout.run_id and state_of(payout) not in (PayoutState.PLANNED, PayoutState.LEFT_OUT)
+        if iban and is_transfer and (payout.iban == iban or (payout.is_erased and is_newer)):
+            put_back = PayoutResolution.PUT_BACK, PayoutResolution.OWED_AGAIN
+            return bool(payout.returned_date) or payout.resolution in put_back
+    return False
+
+
 def find_notes(run: PayoutRun, payout: Payout, payee: Payee, name: str, iban_users: Counter[str]) -> Note:
     """Return what is unusual about an addressed payout's destination.
 
@@ -151,6 +166,7 @@ def find_notes(run: PayoutRun, payout: Payout, payee: Payee, name: str, iban_use
         (is_new and payout.holder != destination.holder, Note.TRANSLITERATED),
         (is_by_staff and not run.window, Note.ENTERED_BY_STAFF),
         (is_new and is_by_staff and destination.set_by == run.planned_by, Note.SET_BY_PROPOSER),
+        (has_failed(payout.iban, destination, payee.payouts), Note.FAILED_BEFORE),
     )
     return Note(sum(note for applies, note in notes if applies))
 

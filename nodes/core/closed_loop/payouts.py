@@ -111,6 +111,7 @@ class Note(IntFlag):
     ENTERED_BY_STAFF = 32
     SET_BY_PROPOSER = 64
     LOGIN_CHANGED = 128
+    FAILED_BEFORE = 256
 
 
 class LeftOut(IntEnum):

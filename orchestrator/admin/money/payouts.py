@@ -18,7 +18,7 @@ from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.core.closed_loop.payouts import LeftOut, Note
 from nodes.presentation import payout_spreadsheet
-from nodes.presentation.payouts import LEFT_OUT_TEXTS, NOTE_TEXTS
+from nodes.presentation.payouts import LEFT_OUT_TEXTS, NOTE_TEXTS, warn_of_execution
 from orchestrator.admin.client import AdminClient
 from orchestrator.admin.registry.users import confirm
 from orchestrator.output.console import Progress, render_table
@@ -75,6 +75,16 @@ def download(gateway: AdminClient, run_id: str, actor: str) -> pb.DownloadPayout
     )
 
 
+def advise(run: pb.PayoutRun, file: Path | None, spreadsheet: Path, *, is_repeat: bool) -> str:
+    """Return what to do with the files of a run that have just been saved."""
+    if warning := warn_of_execution(run):
+        return f"WARNING: {warning}\nThe copies in {spreadsheet.parent} are only for your records."
+    action = f"Upload {file} to the bank once" if file else f"Make the transfers that are in {spreadsheet}"
+    if is_repeat:
+        action = f"WARNING: This is a repeated download. {action}, and only if the bank has none of its transfers"
+    return f"{action}. The spreadsheet is {spreadsheet}." if file else f"{action}."
+
+
 def save_spreadsheet(
     path: Path, run: pb.PayoutRun, payouts: Iterable[pb.Payout], zone: tzinfo, dialect: Dialect
 ) -> None:
@@ -122,7 +132,8 @@ def describe_payouts(payouts: Sequence[pb.Payout], currency: str, *, with_ids: b
     for payout in sorted(payouts, key=lambda payout: (bool(payout.left_out), not payout.notes, payout.account)):
         notes = [LEFT_OUT_TEXTS[LeftOut(payout.left_out)]] if payout.left_out else []
         notes += [NOTE_TEXTS[Note(1 << number - 1)] for number in payout.notes]
-        owner = payout.account, payout.name, payout.holder, payout.iban
+        payee = payout.destination if payout.state == pb.PAYOUT_STATE_OWED else payout
+        owner = payout.account, payout.name, payee.holder, payee.iban
         amount, state = format_money(payout.amount_minor, currency), _name(pb.PayoutState, payout.state)
         rows.append((payout.id, *owner, amount, state, ". ".join(notes)))
     return render_table(rows if with_ids else [row[1:] for row in rows])

@@ -172,10 +172,10 @@ def _save(
     if file:
         atomic_write(file, response.content)
     payouts.save_spreadsheet(spreadsheet, run, rows, zone, dialect)
-    advice = f"Upload {file} to the bank once. The spreadsheet is" if file else "Make the transfers that are in"
+    advice = payouts.advise(run, file, spreadsheet, is_repeat=bool(response.earlier_downloads))
     print_result(
         output,
-        f"run {run.id}: {payouts.totals(run)}\n{advice} {spreadsheet}.",
+        f"run {run.id}: {payouts.totals(run)}\n{advice}",
         run=payouts.run_to_json(run),
         file=file and str(file),
         spreadsheet=str(spreadsheet),

@@ -7,13 +7,13 @@ from typing import TypeVar
 
 from interbank.names import fold_user, is_user_name
 from interbank.v1 import payout_pb2 as pb
-from nodes.core.closed_loop.payout_plans import Payee
+from nodes.core.closed_loop.payout_plans import Payee, is_void
 from nodes.core.closed_loop.payouts import Payout, PayoutRun, PayoutState, state_of
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import PAGE_TOKEN_RULE, check_field
 from nodes.gateway.registry.people import read_owner_names
-from nodes.gateway.services.payouts.codec import payout_to_proto, run_to_proto
+from nodes.gateway.services.payouts.codec import destination_to_proto, payout_to_proto, run_to_proto
 from nodes.rpc.errors import NotFound
 from nodes.storage.interface import GatewayStore
 from nodes.storage.payout_tables import PayoutReader
@@ -73,21 +73,23 @@ async def load_payees(store: GatewayStore, payouts: Iterable[Payout]) -> dict[st
 
 async def describe_run(run_id: str, state: ReadState) -> pb.PayoutRun:
     """Return a run with its totals. Raises `NotFound`."""
-    return run_to_proto(await require_run(run_id, state), await state.store.tables.payouts.totals(run_id))
+    return await _describe(await require_run(run_id, state), state)
+
+
+async def _describe(run: PayoutRun, state: ReadState) -> pb.PayoutRun:
+    described = run_to_proto(run, await state.store.tables.payouts.totals(run.id))
+    described.is_executed = await state.store.tables.payouts.is_executed(run)
+    return described
 
 
 async def list_runs(engine: PaymentEngine, request: pb.ListPayoutRunsRequest) -> pb.ListPayoutRunsResponse:
     """Return a page of the runs, newest first."""
-
-    async def describe(run: PayoutRun, state: ReadState) -> pb.PayoutRun:
-        return run_to_proto(run, await state.store.tables.payouts.totals(run.id))
-
     token = _RUNS_TOKEN.fullmatch(request.page_token)
     check_field("page_token", bool(token or not request.page_token), PAGE_TOKEN_RULE)
     before = (int(token[1]), token[2]) if token else (2**62, "")
     runs = await engine.read(lambda state: state.store.tables.payouts.runs(before, _RUNS_PER_RESPONSE))
     return pb.ListPayoutRunsResponse(
-        runs=[await engine.read(partial(describe, run)) for run in runs if run.payout_count],
+        runs=[await engine.read(partial(_describe, run)) for run in runs if run.payout_count],
         next_page_token=f"{runs[-1].planned_at_us}/{runs[-1].id}" if len(runs) == _RUNS_PER_RESPONSE else "",
     )
 
@@ -114,7 +116,12 @@ async def list_payouts(engine: PaymentEngine, request: pb.ListPayoutsRequest) ->
     page = await engine.read(read)
     found = [it for it in page if run_id in ("", it.run_id) and (not states or state_of(it) in states)]
     names = await read_owner_names(engine, {payout.account for payout in found})
-    return pb.ListPayoutsResponse(
-        payouts=[payout_to_proto(payout, names[payout.account]) for payout in found],
-        next_page_token=page[-1].id if len(page) == _ROWS_PER_READ else "",
-    )
+    listed = [payout_to_proto(payout, names[payout.account]) for payout in found]
+    if owed := [payout for payout in found if state_of(payout) is PayoutState.OWED]:
+        payees = await engine.read(lambda state: load_payees(state.store, owed))
+        for payout, shown in zip(found, listed, strict=True):
+            payee = payees.get(payout.user) if shown.state == pb.PAYOUT_STATE_OWED else None
+            if payee and payee.destination and not is_void(payee.destination, payee.user):
+                shown.destination.CopyFrom(destination_to_proto(payee.destination))
+    next_page_token = page[-1].id if len(page) == _ROWS_PER_READ else ""
+    return pb.ListPayoutsResponse(payouts=listed, next_page_token=next_page_token)

@@ -414,6 +414,7 @@ async def _describe_offboarding(request: pb.OffboardUserRequest, scope: Scope) -
         ("Reason", parse_reason(request.reason)),
         *warn("An earlier departure may already have withdrawn money, which stays owed." if was_begun else ""),
     ]
+    details += warn(leavers.describe_failed(await scope.engine.query(partial(leavers.find_failed, [request]))))
     for drawer in () if use.begun else (await list_drawers(scope.engine, name)).drawers:
         if drawer.cash_minor:
             cash = format_money(drawer.cash_minor, currency)
@@ -436,6 +437,7 @@ async def _describe_departures(request: pb.OffboardUsersRequest, scope: Scope) -
         details += warn(f"{request.actor} has entered {ibans.total():,} of the IBANs. Check where they come from.")
     if shared := sum(count for count in ibans.values() if count > 1):
         details += warn(f"{shared:,} members have the same IBAN as another member.")
+    details += warn(leavers.describe_failed(await scope.engine.query(partial(leavers.find_failed, requests))))
     count = f"{len(requests):,} {'member' if len(requests) == 1 else 'members'}"
     return Description(f"Let {count} leave, and withdraw {total}", details)
 

@@ -1,7 +1,7 @@
 """Checks and describes a list of members who leave together."""
 
 import asyncio
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from functools import partial
 from hashlib import sha256
@@ -10,6 +10,9 @@ from interbank.names import fold_user, is_user_name
 from interbank.v1 import admin_pb2 as pb
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED
 from interbank.v1.proposal_pb2 import STEP_STATE_DONE, STEP_STATE_LEFT, ProposalStep
+from nodes.core.closed_loop.batches import shorten
+from nodes.core.closed_loop.payout_plans import has_failed
+from nodes.core.closed_loop.payouts import Note, Payout
 from nodes.core.roles import Role
 from nodes.core.users.registry import Task, User
 from nodes.gateway.access import Access
@@ -20,6 +23,7 @@ from nodes.gateway.registry.idempotency import check_key
 from nodes.gateway.services.users import codec
 from nodes.gateway.services.users.offboarding import PAGE, parse_destination
 from nodes.gateway.services.users.task_progress import find_obstacle, read_balances
+from nodes.presentation.payouts import NOTE_TEXTS
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from nodes.storage.copy import pages
 
@@ -82,6 +86,24 @@ async def check_members(requests: Sequence[pb.OffboardUserRequest], engine: Paym
                 raise FailedPrecondition(f"{refusal}: remove that name from the list")
 
 
+async def find_failed(requests: Sequence[pb.OffboardUserRequest], state: GatewayState) -> list[str]:
+    """Return the members whose money would go to an IBAN to which their last transfer has failed."""
+    reader, names, payouts = state.store.tables.payouts, _names_of(requests), defaultdict[str, list[Payout]](list)
+    stored, failed = await reader.load_destinations(names), []
+    for payout in await reader.of_users(names):
+        payouts[payout.user].append(payout)
+    for request in requests:
+        own = stored.get(name := fold_user(request.name))
+        if has_failed("".join(request.iban.split()).upper() or (own.iban if own else ""), own, payouts[name]):
+            failed.append(name)
+    return failed
+
+
+def describe_failed(names: Sequence[str]) -> str:
+    """Return the approver's warning for the result of `find_failed`, or an empty string."""
+    return f"{NOTE_TEXTS[Note.FAILED_BEFORE]}: {shorten(names)}" if names else ""
+
+
 async def describe_destinations(requests: Sequence[pb.OffboardUserRequest], state: GatewayState) -> list[str]:
     """Say for each request where the money would be paid. The text is personal data."""
     stored = await state.store.tables.payouts.load_destinations(_names_of(requests))
@@ -96,7 +118,8 @@ async def describe_destinations(requests: Sequence[pb.OffboardUserRequest], stat
             return f"{own.iban}, {own.holder} (entered by {own.set_by})"
         return "No IBAN yet" if any(balance.amount_minor for balance in request.balances) else "Nothing to pay"
 
-    return [*map(describe, requests)]
+    failed, note = await find_failed(requests, state), f". {NOTE_TEXTS[Note.FAILED_BEFORE]}"
+    return [describe(request) + (note if fold_user(request.name) in failed else "") for request in requests]
 
 
 async def _load_names(requests: Sequence[pb.OffboardUserRequest], state: GatewayState) -> dict[str, str]:

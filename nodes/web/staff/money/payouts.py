@@ -18,6 +18,7 @@ from interbank.v1 import payout_pb2 as pb
 from interbank.v1 import proposal_pb2, settlement_pb2
 from nodes.common.clock import clock
 from nodes.core.closed_loop.reconciliation import PAYOUT_OPEN_US_MAX
+from nodes.http_server.gateway import PasskeyPrompt
 from nodes.http_server.problems import to_problem
 from nodes.http_server.statements import RowPages, download_csv
 from nodes.presentation import payout_spreadsheet
@@ -186,9 +187,12 @@ async def plan_run(
         planned = await session.call(
             console, lambda gateway: gateway.payouts.PlanPayoutRun, order, deadlines.slow_call_s
         )
-        if (await _list_proposals(console, session)).second_approver:
+        if not (await _list_proposals(console, session)).second_approver:
+            return load_page(f"/payouts/{planned.run.id}")
+        try:
             return await _start(console, session, planned.run.id)
-        return load_page(f"/payouts/{planned.run.id}")
+        except PasskeyPrompt as prompt:  # The passkey confirms this run's ID, so the repeat must not plan another.
+            raise PasskeyPrompt(prompt.ceremony, prompt.options, f"/payouts/{planned.run.id}/start") from None
 
     return await _answer(request, plan())
 
@@ -278,9 +282,10 @@ async def download_file(
     """Download the file for the real bank, which is the spreadsheet if the run has no pain.001 file.
 
     A browser does not reload a page after a download. If the run has more downloads than the form's page has
-    shown, the operator therefore gets the page with its warning instead.
+    shown, or if the bank has executed the file, the operator therefore gets the page with its warning instead.
     """
-    if len((await _get_run(console, session, run_id)).downloads) != known_downloads:
+    run = await _get_run(console, session, run_id)
+    if len(run.downloads) != known_downloads or (run.is_executed and run.pain_version):
         return await _render_run(request, console, session, run_id, 409)
     try:
         order = pb.DownloadPayoutFileRequest(run_id=run_id)

@@ -37,3 +37,10 @@ def test_a_payee_who_cannot_be_paid_is_refused_without_being_quoted(iban, holder
 @pytest.mark.parametrize(("bank", "currency"), [("A", "CHF"), ("C", "EUR")])
 def test_without_a_sepa_file_any_country_can_be_paid(bank, currency):
     assert parse_payee(TURKISH, "Ann", bank, BANKS, currency) == (TURKISH, "Ann")
+
+
+def test_a_missing_holder_is_called_missing_and_a_long_one_is_not():
+    for holder, is_missing in ("", True), (" ", True), ("A" * 71, False):
+        with pytest.raises(PayeeError) as raised:
+            parse_payee(GERMAN, holder, "A", BANKS, "EUR")
+        assert ("missing" in str(raised.value)) == is_missing

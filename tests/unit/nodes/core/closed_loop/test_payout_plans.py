@@ -20,6 +20,8 @@ OWN = PayoutDestination("ann", "DE1", "Ann Roe", DestinationSource.MEMBER, 50, "
 BY_DAVE = replace(OWN, source=DestinationSource.STAFF, set_by="dave", requested_at_us=0)
 CLAIM = Payout("new", "run", "ann", "HDFC", 10, 100)
 SENT = replace(CLAIM, id="old", iban="DE2", created_at_us=40, sent_date="2027-01-01")
+RETURNED = replace(SENT, iban="DE1", returned_date="2027-01-02")
+PUT_BACK = replace(SENT, iban="DE1", sent_date="", resolution=records.PayoutResolution.PUT_BACK)
 
 
 @pytest.mark.parametrize(
@@ -31,6 +33,12 @@ SENT = replace(CLAIM, id="old", iban="DE2", created_at_us=40, sent_date="2027-01
         (MEMBERS, replace(OWN, holder="Ann Roé"), [], Note.TRANSLITERATED),
         (MEMBERS, replace(OWN, is_changed=True), [], Note.CHANGED_IBAN),
         (MEMBERS, OWN, [SENT], Note.CHANGED_IBAN),
+        (MEMBERS, OWN, [RETURNED], Note.FAILED_BEFORE),
+        (MEMBERS, OWN, [replace(CLAIM, iban="DE1"), PUT_BACK], Note.FAILED_BEFORE),
+        (MEMBERS, OWN, [replace(PUT_BACK, iban="", is_erased=True, created_at_us=60)], Note.FAILED_BEFORE),
+        (MEMBERS, OWN, [replace(PUT_BACK, iban="", is_erased=True)], 0),
+        (MEMBERS, OWN, [replace(RETURNED, iban="DE2")], 0),
+        (MEMBERS, OWN, [replace(SENT, iban="DE1"), RETURNED], 0),
         (STALLS, BY_DAVE, [], Note.SET_BY_PROPOSER),
         (STALLS, BY_DAVE, [replace(SENT, iban="DE1", created_at_us=60)], 0),
         (STALLS, BY_DAVE, [replace(CLAIM, iban="DE1", created_at_us=60)], Note.SET_BY_PROPOSER),

@@ -7,12 +7,13 @@ import pytest
 from msgspec.structs import replace
 
 from interbank.v1 import payout_pb2 as pb
+from nodes.core.closed_loop.bank_transfers import BankTransfer, State
 from nodes.core.closed_loop.payouts import LeftOut, PayoutResolution
-from nodes.gateway.services.payouts import downloads
+from nodes.gateway.services.payouts import downloads, records
 from nodes.gateway.services.payouts.pain import digest_file, write_file
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import DataLoss, FailedPrecondition, InvalidArgument, NotFound, Unavailable
-from nodes.storage.gateway_tables import save_payouts, with_serial
+from nodes.storage.gateway_tables import save_bank_transfers, save_payouts, with_serial
 from tests.support.gateway.engine import OPERATOR
 from tests.support.payout_files import RUN, withdrawn
 
@@ -137,3 +138,23 @@ async def test_after_a_recovery_the_new_timeline_must_be_shipped(desk):
     assert await desk.refuses(Unavailable, "NOT_SHIPPED")
     await desk.ship(12, 0)
     assert (await desk.download()).content == CONTENT
+
+
+@pytest.mark.parametrize(
+    ("marks", "reference", "is_credit", "is_executed"),
+    [
+        ({}, "another", False, False),
+        ({}, RUN.id, True, False),
+        ({}, RUN.id, False, True),
+        ({}, BOB.id, False, True),
+        ({"sent_date": "2027-01-02"}, "another", False, True),
+        ({"returned_date": "2027-01-02", "resolution": PayoutResolution.PUT_BACK}, "another", False, True),
+    ],
+)
+async def test_a_run_is_executed_once_a_statement_shows_any_of_it(desk, marks, reference, is_credit, is_executed):
+    entry = BankTransfer("e", RUN.debtor_iban, RUN.bank, "2027-01-02", 1, "EUR", is_credit, False, "", "", "")
+    entry = replace(entry, payout_reference=reference, payout_state=int(State.PAYOUT_MISMATCH))
+    await desk.save(replace(ALICE, **marks), position=(10, 8), payout_count=2)
+    await desk.engine.query(lambda state: state.store.commit(save_bank_transfers([entry])))
+    [run] = (await records.list_runs(desk.engine, pb.ListPayoutRunsRequest())).runs
+    assert run.is_executed == is_executed

@@ -15,6 +15,7 @@ from nodes.core.closed_loop.payout_retention import RETENTION_US
 from nodes.core.closed_loop.payouts import (
     DestinationSource,
     LeftOut,
+    Note,
     Payout,
     PayoutDestination,
     PayoutRun,
@@ -29,6 +30,7 @@ from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payouts.erasure import adopt_claims, erase_due
 from nodes.gateway.services.users.claims import withdrawal_row_id
 from nodes.gateway.services.users.offboarding import PAGE, Offboarder
+from nodes.presentation.payouts import NOTE_TEXTS
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Unavailable
 from nodes.storage.gateway_tables import delete_payouts, save_payouts
@@ -319,3 +321,14 @@ async def test_a_list_of_more_members_than_may_read_at_once_leaves(desk, bank):
     leavers = [{"name": name, "balances": BALANCES} for name in names]
     assert not (await desk.call(desk.dave, "OffboardUsers", leavers=leavers, **WHY)).left_out
     assert (await desk.gateway.users(only_owed=True)).keys() == {*names}
+
+
+@pytest.mark.parametrize(("method", "fields"), [("OffboardUser", BOB | PAYEE | WHY), ("OffboardUsers", BOTH)])
+async def test_the_approver_is_warned_if_the_last_transfer_to_a_leavers_iban_failed(desk, method, fields):
+    returned = Payout(
+        "1" * 24, "run", "bob", "HDFC", 1, 1, withdrawal_id="id", returned_date="2090-01-03", **PAYEE
+    )
+    await commit(desk, save_payouts([returned]))
+    await desk.require(second_approver=True)
+    details = (await desk.propose(method, **fields)).details
+    assert [it for it in details if it.is_warning and NOTE_TEXTS[Note.FAILED_BEFORE] in str(it)]
