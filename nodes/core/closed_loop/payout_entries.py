@@ -2,7 +2,7 @@
 
 An entry names a payout by its end-to-end ID, or a run by its message ID. A debit that names nothing belongs to a
 run if it equals what that run, and no other, has yet to pay. A return that names nothing belongs to the only
-recent payout with its IBAN or, if it has none, with its amount. Each entry gets the first state that applies:
+recent payout with its exact amount and, if it has one, its IBAN. Each entry gets the first state that applies:
 
     If the entry                                                      then it is
     is a debit to another IBAN than that of its payout                PAYOUT_DIVERTED, for good
@@ -12,7 +12,7 @@ recent payout with its IBAN or, if it has none, with its amount. Each entry gets
     is anything else that names a payout or a run                     PAYOUT_MISMATCH
 
 Anybody can quote an end-to-end ID, and a returned payout is put back in full. A smaller credit therefore counts
-only if the bank itself has marked it as a return.
+only if the bank itself has marked it as a return, and has kept at most half of the amount, up to `_FEE_MAX_MINOR`.
 
 Matching an entry again changes nothing unless its payouts have changed. A recovery may keep a mark and lose its
 entry, so a mark stands in the way of another entry only while its own entry is recorded.
@@ -31,6 +31,7 @@ from nodes.core.closed_loop.real_account import add_days
 
 _DAYS_MAX = 60
 """The most days between a run's last download and an entry that belongs to the run without naming it."""
+_FEE_MAX_MINOR = 5_000
 _AT_THE_BANK = PayoutState.OPEN, PayoutState.SENT, PayoutState.RETURNED, PayoutState.IN_DOUBT
 _NOT_SENT = PayoutResolution.PUT_BACK, PayoutResolution.PAID_BY_HAND, PayoutResolution.BANK_DID_NOT_PAY
 _UNRESOLVED = PayoutState.RETURNED, PayoutState.IN_DOUBT
@@ -150,7 +151,9 @@ class _Matcher:
                 return self._record(credit, reference, State.PAYOUT_MISMATCH) if reference else credit
             reference = group[0].id
         fee_minor = _total(group) - credit.amount_minor
-        is_whole = not fee_minor or (fee_minor > 0 and credit.is_reversal)
+        is_whole = not fee_minor or (
+            credit.is_reversal and 0 < fee_minor <= min(credit.amount_minor, _FEE_MAX_MINOR)
+        )
         is_first = all(self._may_return(payout, credit) for payout in group)
         is_marked = all(payout.return_entry_id == credit.id for payout in group)
         if not (group and is_whole and (is_first or is_marked)) or credit.is_foreign:
@@ -205,12 +208,10 @@ class _Matcher:
             payout for payout in found if state_of(payout) in _AT_THE_BANK or payout.return_entry_id == credit.id
         ]
         if iban:
-            found = [it for it in found if it.iban == iban and it.amount_minor >= credit.amount_minor]
+            found = [it for it in found if it.iban == iban]
         elif credit.reference or credit.has_counterparty_iban:  # It may be a top-up that staff have sent back.
             return []
-        return [payout for payout in found if payout.amount_minor == credit.amount_minor] or (
-            found if iban else []
-        )
+        return [payout for payout in found if payout.amount_minor == credit.amount_minor]
 
     def _update(self, payouts: Iterable[Payout], **fields: str) -> None:
         self.payouts |= {payout.id: replace(payout, **fields) for payout in payouts}

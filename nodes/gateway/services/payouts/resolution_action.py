@@ -14,6 +14,7 @@ from nodes.core.models import Kind
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.payouts.resolutions import Selection, read_balances, select_payouts
+from nodes.gateway.services.payouts.returns import check_returns
 from nodes.gateway.services.proposals.action import Action, Description, Scope, warn
 from nodes.rpc.errors import FailedPrecondition
 
@@ -70,7 +71,8 @@ async def _describe(request: ResolvePayoutsRequest, scope: Scope) -> Description
                 " recorded as a loss. If the recovery has discarded a top-up of this account, unfreeze the account"
                 " and repeat that top-up first."
             )
-    warnings = warn(*_warn_of_second_payment(selection), *limit(shortfalls))
+    doubts = await engine.read(partial(check_returns, left))
+    warnings = warn(*_warn_of_second_payment(selection), *doubts, *limit(shortfalls))
     return Description(title.format(f"{owners} ({total})"), details + warnings)
 
 

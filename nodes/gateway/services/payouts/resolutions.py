@@ -32,6 +32,7 @@ from nodes.gateway.services.bulk_funding.attempts import Series, load_series
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
 from nodes.gateway.services.payouts.codec import payout_to_proto
+from nodes.gateway.services.payouts.returns import check_returns
 from nodes.presentation.declines import explain_decline
 from nodes.rpc.context import current_caller
 from nodes.rpc.errors import RETRY_AFTER_S, Aborted, FailedPrecondition, NotFound, Unavailable
@@ -177,6 +178,7 @@ class Resolver:
             if not selection.payouts:
                 raise FailedPrecondition("the run has no payout to which this resolution applies")
             if left := selection.left:
+                await self.engine.read(partial(check_returns, left))
                 facts = {"resolution": selection.resolution.name, "payouts": [payout.id for payout in left]}
                 self._audit.record(caller, "resolve_payouts", actor=request.actor, reason=request.reason, **facts)
             problems: dict[Payout, str] = {}

@@ -83,7 +83,9 @@ class Account:
         ([debit(50), credit(10, "a"), credit(10, "a")], [SENT, RETURNED, MISMATCH], "RETURNED SENT SENT"),
         ([debit(50), credit(10)], [SENT, RETURNED], "RETURNED SENT SENT"),
         ([debit(50), credit(20)], [SENT, State.REVERSAL], "SENT SENT SENT"),
-        ([debit(50), credit(17, counterparty_iban="IBAN-c")], [SENT, RETURNED], "SENT SENT RETURNED"),
+        ([debit(50), credit(20, counterparty_iban="IBAN-c")], [SENT, RETURNED], "SENT SENT RETURNED"),
+        ([debit(50), credit(17, counterparty_iban="IBAN-c")], [SENT, State.REVERSAL], "SENT SENT SENT"),
+        ([debit(50), credit(4, "a")], [SENT, MISMATCH], "SENT SENT SENT"),
         ([debit(50), credit(10, counterparty_iban="OTHER")], [SENT, State.REVERSAL], "SENT SENT SENT"),
         ([debit(50), credit(50, file_ids="MESSAGE1")], [SENT, RETURNED], "RETURNED RETURNED RETURNED"),
     ],
@@ -124,6 +126,11 @@ def test_a_debit_without_a_name_marks_neither_of_two_equal_runs_nor_one_that_was
     assert account.match(debit(50)) == [State.DEBIT]
     account.runs[0] = RUN._replace(last_date="")
     assert (account.match(), account.states) == ([SENT], "OPEN OPEN OPEN SENT")
+
+
+@pytest.mark.parametrize(("fee_minor", "found"), [(5_000, RETURNED), (5_001, MISMATCH)])
+def test_the_fee_for_a_return_does_not_grow_with_the_payout(fee_minor, found):
+    assert Account(a={"amount_minor": 10**6}).match(credit(10**6 - fee_minor, "a")) == [found]
 
 
 def test_a_payout_in_doubt_keeps_the_evidence_and_stays_in_doubt():

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_FROZEN
 from interbank.v1.payout_pb2 import ResolvePayoutsRequest
+from nodes.core.closed_loop.bank_transfers import BankTransfer, State
 from nodes.core.closed_loop.payouts import (
     DestinationSource,
     Payout,
@@ -25,7 +26,7 @@ from nodes.gateway.services.payouts.resolutions import Resolver, status_change
 from nodes.gateway.services.proposals.action import Scope, WarningDetail
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import Aborted, FailedPrecondition, InvalidArgument
-from nodes.storage.gateway_tables import save_payouts
+from nodes.storage.gateway_tables import save_bank_transfers, save_payouts
 from tests.support.every_kind import new_id
 from tests.support.gateway.engine import OPERATOR
 from tests.support.gateway.funding import OPENING_MINOR, start_with_banks
@@ -242,3 +243,44 @@ async def test_a_payout_in_doubt_whose_withdrawal_has_survived_is_not_withdrawn_
 async def test_a_payout_whose_account_does_not_exist_is_recorded_as_a_loss(office):
     await office.save(payout := Payout(new_payout_id(new_id()), "run", "zoe", "HDFC", 9, 1, is_in_doubt=True))
     assert (await office.resolve(PAID, payout)).payouts[0].shortfall_minor == 9
+
+
+async def add_return(office, credit, debit=None):
+    """Return a payout of 100 that has come back. The arguments are fields of its credit, and of a later debit."""
+    payout = await office.withdraw(sent_date="2027-01-04", returned_date="2027-01-05", return_entry_id="in")
+    plain = BankTransfer("out", "OURS", "HDFC", "2027-01-05", 100, "INR", False, True, "", "", "")
+    named = {"payout_reference": payout.id, "payout_state": int(State.PAYOUT_RETURNED)}
+    entries = [replace(plain, id="in", is_credit=True, **named | credit)]
+    if debit is not None:
+        entries.append(
+            replace(plain, **debit | ({"payout_reference": payout.id} if "payout_state" in debit else {}))
+        )
+    await office.engine.query(lambda state: state.store.commit(save_bank_transfers(entries)))
+    return payout
+
+
+@pytest.mark.parametrize(
+    ("credit", "debit", "count"),
+    [
+        ({}, None, 0),
+        ({}, {"amount_minor": 99}, 0),
+        ({"amount_minor": 70}, None, 1),
+        ({"is_reversal": False}, None, 1),
+        ({}, {"is_open": False, "is_dismissed": True}, 1),
+        ({}, {"is_reversal": False, "payout_state": int(State.PAYOUT_PAID_TWICE)}, 1),
+    ],
+)
+async def test_the_approver_is_warned_unless_the_bank_has_returned_all_for_good(office, credit, debit, count):
+    payout = await add_return(office, credit, debit)
+    assert len(await office.warnings(request_for(PUT_BACK, payout))) == count
+
+
+@pytest.mark.parametrize("resolution", [PUT_BACK, BY_HAND])
+@pytest.mark.parametrize("debit", [{}, {"payout_state": int(State.PAYOUT_PAID_TWICE)}])
+async def test_a_return_that_may_have_been_recalled_is_not_paid_again(office, resolution, debit):
+    payout = await add_return(office, {"is_reversal": False}, debit)
+    with pytest.raises(FailedPrecondition):
+        await office.warnings(request_for(resolution, payout))
+    with pytest.raises(FailedPrecondition):
+        await office.resolve(resolution, payout)
+    assert office.hdfc.gains() == [-100, 0]
