@@ -13,15 +13,16 @@ COLUMNS = (
     *("name", "account", "iban", "holder", "amount", "currency", "reference"),
     *("state", "withdrawn_at", "sent_date", "returned_date", "transaction_id"),
 )
+_LISTED = pb.PAYOUT_STATE_OPEN, pb.PAYOUT_STATE_SENT, pb.PAYOUT_STATE_RETURNED
 
 
 def to_rows(payouts: Iterable[pb.Payout], currency: str, zone: tzinfo) -> Iterator[Row]:
     """Yield a row of `COLUMNS` for `interbank.csv_writer.CsvWriter` for each payout, in the order of the accounts.
 
-    Payouts whose money is still in the wallet are omitted, because a treasurer may make transfers from the rows.
+    Only open, sent and returned payouts have one, because a treasurer may make transfers from the rows.
     """
     for payout in sorted(payouts, key=lambda payout: (payout.account, payout.id)):
-        if payout.withdrawal_id and payout.state not in (pb.PAYOUT_STATE_PLANNED, pb.PAYOUT_STATE_LEFT_OUT):
+        if payout.withdrawal_id and payout.state in _LISTED:
             yield (
                 *(payout.name, payout.account, payout.iban, payout.holder),
                 *(Amount(payout.amount_minor, currency), currency, payout.end_to_end_id),

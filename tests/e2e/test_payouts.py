@@ -116,7 +116,9 @@ def download(cluster, path):
 
 
 def paid(cluster, run):
-    return {account: row["amount"] for account, row in download(cluster, run).items()}
+    """Return the amount that a run has withdrawn from each account."""
+    rows = cluster.report("payout", "show", run.rpartition("/")[2])["payouts"]
+    return {row["account"]: f"{row['amount_minor'] / 100:.2f}" for row in rows if row["withdrawal_id"]}
 
 
 @contextmanager
@@ -148,8 +150,10 @@ def test_a_stall_is_paid_once_and_a_repeated_download_is_warned_of_first(cluster
     assert run in [link.get("href") for link in cluster.eve.get("/payouts").select(".attention a")]
     assert not cluster.eve.get(run).select("main form")
 
+    assert cluster.dave.get(f"{run}/export").status >= 400
     form = cluster.dave.get(run).form("/file")
     assert read_rows(form.submit())[first]["name"].startswith("'=")
+    assert [*download(cluster, run)] == [first]
     warned = form.submit()
     assert (warned.status, len(warned.select("#downloads li"))) == (409, 1)
     assert [*read_rows(warned.form("/file").submit())] == [first]
@@ -171,8 +175,10 @@ def test_staff_resolve_one_payout_and_then_all_the_others(cluster):
     assert (
         form.submit(whole_run=page.attribute("[name=whole_run]", "value"), resolution="put_back").location == run
     )
-    rows = download(cluster, run)
-    assert [rows[stall]["state"] for stall in stalls] == ["paid_by_hand", "put_back", "put_back"]
+    states = {
+        it["account"]: it["state"] for it in cluster.report("payout", "show", run.rpartition("/")[2])["payouts"]
+    }
+    assert [states[stall] for stall in stalls] == ["paid_by_hand", "put_back", "put_back"]
     offered = offers(cluster, close_window(cluster))
     assert [offered.get(stall) for stall in stalls] == [None, "₹10.00", "₹10.00"]
 

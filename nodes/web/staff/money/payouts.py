@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 
 from fastapi import APIRouter, Form, Path, Query, Request, Response
 
-from interbank import ClientError, InvalidArgument, PermissionDenied, Unauthenticated
+from interbank import ClientError, FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated
 from interbank.csv_writer import Dialect
 from interbank.deadlines import deadlines
 from interbank.v1 import payout_pb2 as pb
@@ -309,10 +309,13 @@ async def download_file(
 async def export_run(
     console: CurrentConsole, session: CurrentSession, run_id: _RunId, dialect: Dialect = "standard"
 ) -> Response:
-    """Download the spreadsheet of a run's payouts whose money has been withdrawn."""
+    """Download the spreadsheet of a run. Transfers can be made from it, so a download must have been recorded."""
+    if not (run := await _get_run(console, session, run_id)).downloads:
+        raise FailedPrecondition(
+            "this run has not been downloaded yet: an operator must do that on its page first"
+        )
 
     async def pages() -> RowPages:
-        run = await _get_run(console, session, run_id)
         payouts = await _list_payouts(console, session, pb.ListPayoutsRequest(run_id=run_id))
         yield payout_spreadsheet.to_rows(payouts, run.currency, ZoneInfo(console.config.time_zone))
 

@@ -7,7 +7,7 @@ import pytest
 
 from interbank.csv_writer import CsvWriter
 from interbank.names import parse_transaction_id
-from nodes.core.closed_loop.payouts import LeftOut, end_to_end_id, first_payment_id
+from nodes.core.closed_loop.payouts import LeftOut, PayoutResolution, end_to_end_id, first_payment_id
 from nodes.gateway.services.payouts.codec import payout_to_proto
 from nodes.presentation.payout_spreadsheet import COLUMNS, to_rows
 from tests.support.payout_files import IBAN, withdrawn
@@ -29,3 +29,17 @@ def test_only_withdrawn_money_has_a_row_and_no_name_runs_as_a_formula(dialect, s
     assert [*row.values()] == [
         *("'=A1", "alice@UNI", IBAN, "'+1", amount, "EUR", end_to_end_id(sent.id), "sent", time, "2027-01-16", "")
     ]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"resolution": PayoutResolution.PUT_BACK},
+        {"resolution": PayoutResolution.PAID_BY_HAND},
+        {"resolution": PayoutResolution.OWED_AGAIN},
+        {"replaced_by": "another"},
+        {"is_in_doubt": True},
+    ],
+)
+def test_a_payout_that_must_not_be_transferred_has_no_row(fields):
+    assert not [*to_rows([payout_to_proto(withdrawn("alice", 1, **fields))], "EUR", ZoneInfo("UTC"))]
