@@ -97,6 +97,7 @@ def test_staff_enter_a_stalls_iban_which_the_stall_can_only_read(cluster, open_p
     page.locator("[name=holder]").fill(HOLDER)
     for iban, part in (OPERATORS, ".answer .red"), (HERS, ".facts"):
         page.locator("[name=iban]").fill(iban)
+        page.locator("#iban [name=operator_password]").fill("dave123")
         button(page, "Set the IBAN").click()
         expect(page.locator(f"#iban {part}")).to_contain_text(HOLDER if iban == HERS else "IBAN")
     page.locator("#iban summary").click()

@@ -761,6 +761,7 @@ class SetPayoutDestinationRequest(google.protobuf.message.Message):
     BANK_FIELD_NUMBER: builtins.int
     ACTOR_FIELD_NUMBER: builtins.int
     REASON_FIELD_NUMBER: builtins.int
+    OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
     user: builtins.str
     """The user's name. Required."""
     iban: builtins.str
@@ -775,6 +776,8 @@ class SetPayoutDestinationRequest(google.protobuf.message.Message):
     """
     reason: builtins.str
     """The reason, for the approver and the audit log: up to 140 characters on one line."""
+    operator_password: builtins.str
+    """With `iban`, the password of the operator who makes this change (see `AddUserRequest`)."""
     def __init__(
         self,
         *,
@@ -784,8 +787,9 @@ class SetPayoutDestinationRequest(google.protobuf.message.Message):
         bank: builtins.str = ...,
         actor: builtins.str = ...,
         reason: builtins.str = ...,
+        operator_password: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "bank", b"bank", "holder", b"holder", "iban", b"iban", "reason", b"reason", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "bank", b"bank", "holder", b"holder", "iban", b"iban", "operator_password", b"operator_password", "reason", b"reason", "user", b"user"]) -> None: ...
 
 Global___SetPayoutDestinationRequest: typing_extensions.TypeAlias = SetPayoutDestinationRequest
 

@@ -12,6 +12,8 @@ from nodes.core.users.registry import Bank
 _EURO_AREA = "AT BE BG CY DE EE ES FI FR GR HR IE IT LT LU LV MT NL PT SI SK"
 _SEPA_COUNTRIES = frozenset(f"{_EURO_AREA} AD AL CH CZ DK GB GI HU IS LI MC MD ME MK NO PL RO RS SE SM VA".split())
 """Source: European Payments Council, EPC409-09, the list of SEPA scheme countries."""
+_HOLDER_DIGITS_MAX = 9
+"""With more digits, however they are spaced, a name could show the approver an IBAN that is not paid."""
 
 
 class PayeeFault(StrEnum):
@@ -27,7 +29,7 @@ _RULES = {
     PayeeFault.IBAN_INVALID: "is not valid: look for a typing error",
     PayeeFault.IBAN_OUTSIDE_SEPA: "is in a country that SEPA transfers do not reach: use another account",
     PayeeFault.IBAN_OF_OPERATOR: "belongs to the account that sends the payouts: use the recipient's own IBAN",
-    PayeeFault.HOLDER_INVALID: f"must be a name of at most {HOLDER_MAX} characters",
+    PayeeFault.HOLDER_INVALID: f"must be a name of at most {HOLDER_MAX} characters, without an account number",
 }
 
 
@@ -62,6 +64,6 @@ def parse_payee(iban: str, holder: str, bank: str, banks: Mapping[str, Bank], cu
         holder = normalize_line(holder, HOLDER_MAX)
     except ValueError:
         raise PayeeError(PayeeFault.HOLDER_INVALID) from None
-    if not any(map(str.isalnum, holder)):
+    if not any(map(str.isalnum, holder)) or sum(map(str.isdigit, holder)) > _HOLDER_DIGITS_MAX:
         raise PayeeError(PayeeFault.HOLDER_INVALID)
     return iban, holder

@@ -1,6 +1,6 @@
 """Keeps the IBANs to which users are paid out. A member enters her own, and staff enter a stall's or a leaver's.
 
-Whoever sets a destination decides where money goes. A member must therefore prove more than a session, and an
+Whoever sets a destination decides where money goes. Everybody must therefore prove more than a session, and an
 operator needs a second approver. No error and no line of a log contains an IBAN or a holder.
 """
 
@@ -25,7 +25,16 @@ from nodes.gateway.registry.people import load_people, require_user
 from nodes.gateway.services.payments.balances import read_accounts
 from nodes.gateway.services.payments.submitter import actor_of
 from nodes.gateway.services.payouts.codec import destination_to_proto, payout_to_proto
-from nodes.gateway.services.proposals.action import Action, Description, Detail, PersonalDetail, Scope, warn
+from nodes.gateway.services.proposals.action import (
+    Action,
+    Description,
+    Detail,
+    PersonalDetail,
+    Scope,
+    is_admitted_as_repeat,
+    reauthenticate,
+    warn,
+)
 from nodes.rpc.context import Caller, current_caller, current_principal
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from nodes.storage.gateway_tables import delete_payouts, save_payouts
@@ -97,7 +106,7 @@ class Destinations:
 
     async def set(self, request: pb.SetPayoutDestinationRequest) -> pb.PayoutDestination | None:
         """Set or remove a destination on behalf of staff, and return what the user now has."""
-        caller = current_caller()
+        caller, is_repeat = current_caller(), is_admitted_as_repeat.get()
         request.actor = actor_of(caller, request.actor)
         user, wanted = await _check(request, self._engine, self._access)
         why = {"actor": request.actor, "reason": request.reason}
@@ -105,12 +114,16 @@ class Destinations:
         async def commit(state: GatewayState) -> None:
             old, owner = await _load(user.name, state), await require_user(user.name, state)
             self._access.authenticator.require_current(caller)
-            if wanted and not (old and _is_same(old, wanted)):
+            if _is_in_force(old, wanted):
+                return
+            if is_repeat:
+                raise FailedPrecondition(f"the IBAN of {user.name} has just been changed: look at it again")
+            if wanted:
                 await _require_stall_or_leaver(owner, state)
                 new = _succeed(old, wanted, owner)
                 self._record(caller, "set_payout_iban", new.user, bank=new.bank, is_changed=new.is_changed, **why)
                 await state.store.commit(save_payouts(destinations=[new]))
-            elif old and not wanted:
+            elif old:
                 self._record(caller, "remove_payout_iban", old.user, **why)
                 await state.store.commit(delete_payouts(destinations=[old.user]))
 
@@ -178,6 +191,10 @@ def _is_same(old: PayoutDestination, new: PayoutDestination) -> bool:
     return (old.iban, old.holder, old.bank, old.source) == (new.iban, new.holder, new.bank, new.source)
 
 
+def _is_in_force(old: PayoutDestination | None, wanted: PayoutDestination | None) -> bool:
+    return _is_same(old, wanted) if old and wanted else old is wanted
+
+
 def _succeed(old: PayoutDestination | None, new: PayoutDestination, user: User) -> PayoutDestination:
     """Return ``new`` as the successor of ``old``. Its time is the later one, even if the clock was set back."""
     at_us = max(clock.now_us(), user.secured_at_us + 1, old.set_at_us + 1 if old else 0)
@@ -208,8 +225,7 @@ async def _check(
 
 async def _is_set(request: pb.SetPayoutDestinationRequest, scope: Scope) -> bool:
     user, wanted = await _check(request, scope.engine, scope.access)
-    old = await scope.engine.query(partial(_load, user.name))
-    return _is_same(old, wanted) if old and wanted else old is wanted
+    return _is_in_force(await scope.engine.query(partial(_load, user.name)), wanted)
 
 
 async def _describe(request: pb.SetPayoutDestinationRequest, scope: Scope) -> Description:
@@ -237,5 +253,6 @@ SET_PAYOUT_DESTINATION = Action(
     pb.SetPayoutDestinationRequest,
     subject=lambda request: f"the IBAN of {fold_user(request.user)}",
     describe=_describe,
+    admit=lambda request, scope: reauthenticate(request, scope, is_needed=bool(request.iban)),
     is_repeat=_is_set,
 )

@@ -78,7 +78,7 @@ def _to_step(payout: Payout, name: str) -> proposal_pb2.ProposalStep:
         PayoutState.PLANNED: proposal_pb2.STEP_STATE_LEFT,
         PayoutState.LEFT_OUT: proposal_pb2.STEP_STATE_DECLINED,
     }
-    parts = [payout.holder, payout.iban or ("Erased" if payout.is_erased else "No IBAN")]
+    parts = [payout.iban or ("Erased" if payout.is_erased else "No IBAN"), payout.holder]
     parts += (
         [LEFT_OUT_TEXTS[payout.left_out]] if payout.left_out else [NOTE_TEXTS[it] for it in Note(payout.notes)]
     )

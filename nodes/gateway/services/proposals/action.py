@@ -16,7 +16,7 @@ from interbank.v1 import proposal_pb2 as pb
 from nodes.core.users.registry import User
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
-from nodes.rpc.context import Context
+from nodes.rpc.context import Context, peer_host
 from nodes.rpc.errors import Aborted, FailedPrecondition, ResourceExhausted, Unavailable
 from nodes.rpc.interceptors.base import Call
 
@@ -72,6 +72,19 @@ class Approval(NamedTuple):
 
 
 current_approval: ContextVar[Approval | None] = ContextVar("current_approval", default=None)
+is_admitted_as_repeat: ContextVar[bool] = ContextVar("is_admitted_as_repeat", default=False)
+"""Whether the current call has passed the gate without an approval, only because of `Action.is_repeat`."""
+
+
+async def reauthenticate(request: Any, scope: Scope, *, is_needed: bool) -> None:
+    """Remove ``operator_password`` from a request and, if ``is_needed``, require fresh authentication.
+
+    This is for `Action.admit`. The gate asks an operator who has a passkey for it, so they are not asked here.
+    """
+    caller, step_up, password = scope.call.authenticated_caller, scope.access.step_up, request.operator_password
+    request.ClearField("operator_password")
+    if is_needed and not step_up.is_passkey_fresh(caller):
+        await step_up.authenticate_afresh(caller, request, password, peer_host(scope.call.context))
 
 
 @contextmanager
@@ -113,7 +126,11 @@ class Action(Generic[Request]):
     is_protective: Callable[[Request], bool] = lambda _: False
     """Whether a request only takes access away, so that it must not wait for a second operator."""
     is_repeat: Callable[[Request, Scope], Awaitable[bool]] = _nothing
-    """Whether a request has already run, so that the RPC can only report the result."""
+    """Whether a request has already run, so that the RPC can only report the result.
+
+    Other calls run between this check and the RPC. Unless the answer stays true for ever, as it does for a used
+    idempotency key, the RPC must write nothing if `is_admitted_as_repeat` is set.
+    """
     repeat_outdates_proposals: bool = False
     """Whether ``outdates_proposals`` also applies to a repeat."""
     asks_for_passkey: Callable[[Request], bool] = lambda _: False

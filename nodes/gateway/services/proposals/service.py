@@ -44,6 +44,7 @@ from nodes.gateway.services.proposals.action import (
     WarningDetail,
     collect_rows,
     current_approval,
+    is_admitted_as_repeat,
 )
 from nodes.gateway.services.proposals.gate import Verdict, decide, is_operators_session
 from nodes.gateway.services.proposals.store import LIFETIME_S, Held, Origin, ProposalStore, basis_of
@@ -126,7 +127,11 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         subject = action.subject(call.request) if outdates else ""
         # Beforehand, because the bank may be slow and the gateway may crash. Afterwards, for newer proposals.
         await self._store.cancel_about(subject, call.authenticated_caller)
-        response = await proceed(call)
+        token = is_admitted_as_repeat.set(is_repeat)
+        try:
+            response = await proceed(call)
+        finally:
+            is_admitted_as_repeat.reset(token)
         await self._store.cancel_about(subject, call.authenticated_caller)
         return response
 

@@ -32,6 +32,7 @@ from nodes.gateway.services.proposals.action import (
     Outcome,
     PersonalDetail,
     Scope,
+    reauthenticate,
     warn,
 )
 from nodes.gateway.services.users import claims, codec, leavers
@@ -115,16 +116,12 @@ async def _have_all_left(request: pb.OffboardUsersRequest, scope: Scope) -> bool
     return True
 
 
-async def _authenticate_afresh(request: _Inviting | _Leaving, password: str, scope: Scope) -> None:
-    caller, host = scope.call.authenticated_caller, peer_host(scope.call.context)
-    await scope.access.step_up.authenticate_afresh(caller, request, password, host)
-
-
 async def _check_grant(request: _Granting, scope: Scope) -> User | None:
     """Check a request that may give somebody access, and return its user, if that user exists."""
     codec.check_password_source(request, is_console=True)
     # Now and not at the acceptance, so that the proposal need not keep the proposer's password.
-    await _authenticate_afresh(request, request.operator_password, scope)
+    caller, host = scope.call.authenticated_caller, peer_host(scope.call.context)
+    await scope.access.step_up.authenticate_afresh(caller, request, request.operator_password, host)
     request.ClearField("operator_password")
     user = await find_user(name := parse_name(request.name), scope.engine)
     refuse_operator_change(request, user)
@@ -136,25 +133,9 @@ async def _check_grant(request: _Granting, scope: Scope) -> User | None:
     return user
 
 
-async def _admit_securing(request: pb.SecureUserRequest, scope: Scope) -> None:
-    """Require fresh authentication if a request replaces a login, and remove the password from the request.
-
-    An operator who has a passkey confirms every `SecureUserRequest` with it, and is not asked twice.
-    """
-    password = request.operator_password
-    request.ClearField("operator_password")
-    if request.invite and not scope.access.step_up.is_passkey_fresh(scope.call.authenticated_caller):
-        await _authenticate_afresh(request, password, scope)
-
-
 async def _admit_leaving(request: _Leaving, scope: Scope) -> None:
-    """Like `_admit_securing`, for a request that sets an IBAN."""
-    password = request.operator_password
-    request.ClearField("operator_password")
     listed = request.leavers if isinstance(request, pb.OffboardUsersRequest) else [request]
-    has_passkey = scope.access.step_up.is_passkey_fresh(scope.call.authenticated_caller)
-    if any(leaver.iban for leaver in listed) and not has_passkey:
-        await _authenticate_afresh(request, password, scope)
+    await reauthenticate(request, scope, is_needed=any(leaver.iban for leaver in listed))
 
 
 # -- descriptions ---------------------------------------------------------------
@@ -409,10 +390,11 @@ async def _describe_offboarding(request: pb.OffboardUserRequest, scope: Scope) -
             ("Withdrawal", f"{format_money(minor, currency)} from {name}@{bank}")
             for bank, minor in amounts.items()
         ),
-        *([] if claims.is_cashier(user) else [PersonalDetail(("Paid to", destination))]),
+        *([] if claims.is_cashier(user) and not request.iban else [PersonalDetail(("Paid to", destination))]),
         ("Effect", f"{_DEPARTURE} If a balance changes before you accept, nothing happens."),
         ("Reason", parse_reason(request.reason)),
         *warn("An earlier departure may already have withdrawn money, which stays owed." if was_begun else ""),
+        *warn(await scope.engine.query(partial(leavers.warn_of_replaced_ibans, [request]))),
     ]
     details += warn(leavers.describe_failed(await scope.engine.query(partial(leavers.find_failed, [request]))))
     for drawer in () if use.begun else (await list_drawers(scope.engine, name)).drawers:
@@ -435,6 +417,7 @@ async def _describe_departures(request: pb.OffboardUsersRequest, scope: Scope) -
     ]
     if ibans:
         details += warn(f"{request.actor} has entered {ibans.total():,} of the IBANs. Check where they come from.")
+    details += warn(await scope.engine.query(partial(leavers.warn_of_replaced_ibans, requests)))
     if shared := sum(count for count in ibans.values() if count > 1):
         details += warn(f"{shared:,} members have the same IBAN as another member.")
     details += warn(leavers.describe_failed(await scope.engine.query(partial(leavers.find_failed, requests))))
@@ -501,7 +484,7 @@ SECURE_USER = Action(
     subject=_name_user,
     describe=_lock_and_describe,
     effect=attrgetter("invite"),
-    admit=_admit_securing,
+    admit=lambda request, scope: reauthenticate(request, scope, is_needed=request.invite),
     is_repeat=_is_repeat,
     list_steps=_list_steps,
 )

@@ -94,7 +94,7 @@ async def find_failed(requests: Sequence[pb.OffboardUserRequest], state: Gateway
         payouts[payout.user].append(payout)
     for request in requests:
         own = stored.get(name := fold_user(request.name))
-        if has_failed("".join(request.iban.split()).upper() or (own.iban if own else ""), own, payouts[name]):
+        if has_failed(_iban_of(request) or (own.iban if own else ""), own, payouts[name]):
             failed.append(name)
     return failed
 
@@ -104,6 +104,21 @@ def describe_failed(names: Sequence[str]) -> str:
     return f"{NOTE_TEXTS[Note.FAILED_BEFORE]}: {shorten(names)}" if names else ""
 
 
+def _iban_of(request: pb.OffboardUserRequest) -> str:
+    return "".join(request.iban.split()).upper()
+
+
+async def warn_of_replaced_ibans(requests: Sequence[pb.OffboardUserRequest], state: GatewayState) -> str:
+    """Return a warning, without personal data, if any request replaces a stored IBAN, or else an empty string."""
+    ibans, names = {fold_user(request.name): _iban_of(request) for request in requests if request.iban}, []
+    for page in pages([*ibans], PAGE):
+        stored = await state.store.tables.payouts.load_destinations(page)
+        names += [name for name, own in stored.items() if own.iban != ibans[name]]
+    if not names:
+        return ""
+    return f"This replaces the IBAN of {shorten(sorted(names))}. Confirm that with them, not with the proposer."
+
+
 async def describe_destinations(requests: Sequence[pb.OffboardUserRequest], state: GatewayState) -> list[str]:
     """Say for each request where the money would be paid. The text is personal data."""
     stored = await state.store.tables.payouts.load_destinations(_names_of(requests))
@@ -111,7 +126,7 @@ async def describe_destinations(requests: Sequence[pb.OffboardUserRequest], stat
     def describe(request: pb.OffboardUserRequest) -> str:
         own = stored.get(fold_user(request.name))
         if request.iban:
-            iban = "".join(request.iban.split()).upper()
+            iban = _iban_of(request)
             other = f". It replaces {own.iban}" if own and own.iban != iban else ""
             return f"{iban}, {' '.join(request.holder.split())} (entered by staff){other}"
         if own:

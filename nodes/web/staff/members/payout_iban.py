@@ -3,7 +3,7 @@
 from typing import Annotated
 
 from fastapi import APIRouter, Form, Request, Response
-from pydantic import BaseModel
+from pydantic import BaseModel, SecretStr
 
 from interbank import ClientError, InvalidArgument, PermissionDenied, Unauthenticated
 from interbank.v1 import payout_pb2 as pb
@@ -21,6 +21,7 @@ class _Order(BaseModel):
     holder: str = ""
     bank: str = ""
     reason: str = ""
+    operator_password: SecretStr = SecretStr("")
     removes: bool = False
 
 
@@ -38,6 +39,7 @@ async def set_iban(
         if not order.iban:  # The gateway would take that for a removal.
             raise InvalidArgument("enter an IBAN")
         change.iban, change.holder, change.bank = order.iban, order.holder, order.bank
+        change.operator_password = order.operator_password.get_secret_value()
     try:
         await session.call(console, lambda gateway: gateway.payouts.SetPayoutDestination, change)
     except (Unauthenticated, PermissionDenied):

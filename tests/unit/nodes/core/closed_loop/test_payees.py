@@ -25,6 +25,7 @@ def test_an_iban_may_be_typed_in_groups_and_a_name_keeps_its_letters():
         (OTHER_BANKS, "Ann", PayeeFault.IBAN_OF_OPERATOR),
         (TURKISH, "Ann", PayeeFault.IBAN_OUTSIDE_SEPA),
         *((GERMAN, name, PayeeFault.HOLDER_INVALID) for name in ("", " - ", "A" * 71, "Ann\u202e")),
+        *((GERMAN, f"Ann {it}", PayeeFault.HOLDER_INVALID) for it in (GERMAN, "NL91 ABNA 0417.1643.00")),
     ],
 )
 def test_a_payee_who_cannot_be_paid_is_refused_without_being_quoted(iban, holder, fault):

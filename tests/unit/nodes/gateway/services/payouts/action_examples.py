@@ -6,6 +6,7 @@ from nodes.common.clock import clock
 from nodes.core.closed_loop.payouts import Payout, PayoutRun
 from nodes.storage.gateway_tables import save_payouts
 from tests.support.gateway.action_examples import Example, Refused
+from tests.support.gateway.desk import AS_DAVE
 
 
 async def add_stalls(desk, _):
@@ -48,7 +49,7 @@ EXAMPLES = {
         add_open_payouts,
     ),
     "SetPayoutDestination": Example(
-        {"user": "cafe", "iban": "DE02120300000000202051", "holder": "Ann", "bank": "HDFC", "reason": "why"},
+        {"user": "cafe", "iban": "DE02120300000000202051", "holder": "Ann", "bank": "HDFC", **AS_DAVE},
         {"user": "kiosk", "iban": "AT611904300234573201", "holder": "Ben", "bank": "ICICI", "reason": "another"},
         prepare=add_stalls,
     ),

@@ -7,11 +7,13 @@ from interbank.v1 import payout_pb2 as pb
 from nodes.core.closed_loop.payouts import LeftOut, Payout
 from nodes.core.users.registry import Bank
 from nodes.gateway.auth.login_limiter import PER_USER_AND_SOURCE
+from nodes.gateway.services.payouts.destinations import Destinations
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from nodes.storage.gateway_tables import save_payouts
 from tests.support.gateway.administered import BANKS, hash_cheaply
 from tests.support.gateway.bank_statements import IBAN as OPERATORS
 from tests.support.gateway.calling import Passkeys, refusal
+from tests.support.gateway.desk import AS_DAVE
 from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.enrolling import CONSOLE
 from tests.support.registry import banks_request
@@ -19,7 +21,7 @@ from tests.support.registry import banks_request
 HERS, THIEFS = "DE02120300000000202051", "AT611904300234573201"
 PAYEE = {"iban": HERS, "holder": "Carol Müller"}
 ASK = PAYEE | {"password": "carol123"}
-SET = PAYEE | {"user": "bob", "reason": "why"}
+SET = PAYEE | {"user": "bob", **AS_DAVE}
 
 
 def open_account(gateway, status="ACTIVE", *, has_own_ledger=False):
@@ -156,6 +158,30 @@ async def test_a_stalls_iban_changes_only_after_an_approver_has_seen_the_old_and
     assert (changed.iban, changed.is_changed, changed.requested_at_us) == (THIEFS, True, 0)
     logged = str(office.gateway.audit.mock_calls).replace(" ", "")
     assert not any(private in logged for private in (HERS, THIEFS, "Müller"))
+
+
+async def test_a_repeat_that_a_correction_overtakes_writes_nothing(office, monkeypatch):
+    await office.accept(await office.propose("SetPayoutDestination", **SET | {"iban": THIEFS}))
+    correction, set_destination = await office.propose("SetPayoutDestination", **SET), Destinations.set
+
+    async def set_after_the_correction(self, request):
+        if request.iban == THIEFS:
+            await office.accept(correction)
+        return await set_destination(self, request)
+
+    monkeypatch.setattr(Destinations, "set", set_after_the_correction)
+    with pytest.raises(FailedPrecondition):
+        await office.call(office.dave, "SetPayoutDestination", **SET | {"iban": THIEFS})
+    assert (await stored(office.gateway, "bob")).iban == HERS
+
+
+@pytest.mark.parametrize("second_approver", [False, True])
+@pytest.mark.parametrize("password", ["", "wrong"])
+async def test_an_operators_session_alone_cannot_set_an_iban(office, second_approver, password):
+    await office.require(second_approver=second_approver)
+    call = office.call(office.dave, "SetPayoutDestination", **SET | {"operator_password": password})
+    assert await refusal(call) == "PERMISSION_DENIED password"
+    assert (await stored(office.gateway, "bob"), await office.states()) == (None, [])
 
 
 async def test_only_staff_remove_a_stalls_iban(office):

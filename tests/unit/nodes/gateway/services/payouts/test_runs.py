@@ -129,7 +129,9 @@ async def test_the_approver_reads_every_iban_with_the_unusual_first_and_the_audi
     proposal = await desk.propose("StartPayoutRun", run_id=await office.plan())
     first, second = (await office.get(proposal)).steps
     assert (first.name, first.amount_minor, second.account) == ("Bob Quillfeather", OPENING_MINOR, "alice@HDFC")
-    assert (IBANS["bob"] in first.note, "bob Roe" in first.note, IBANS["alice"] in second.note) == (True,) * 3
+    assert (first.note.startswith(IBANS["bob"]), "bob Roe" in first.note, IBANS["alice"] in second.note) == (
+        True,
+    ) * 3
     assert (sum(detail.is_warning for detail in proposal.details), office.bank.gains()) == (1, [0, 0])
     done = await office.accept(proposal)
     assert (done.state, office.bank.gains()) == (proposal_pb2.PROPOSAL_STATE_DONE, BOTH_PAID)

@@ -122,6 +122,19 @@ async def test_a_session_alone_cannot_enter_an_iban(desk, method, fields):
     assert not await withdrawals(desk)
 
 
+@pytest.mark.parametrize(("method", "fields"), [("OffboardUser", BOB | PAYEE | WHY), ("OffboardUsers", BOTH)])
+async def test_the_approver_is_warned_if_staff_replace_a_leavers_iban(desk, method, fields):
+    async def count_warnings(key):
+        proposal = await desk.propose(method, **fields | {"idempotency_key": key})
+        return sum(detail.is_warning for detail in proposal.details)
+
+    await desk.require(second_approver=True)
+    before = await count_warnings("first")
+    own = [PayoutDestination(it, "OWN", it, DestinationSource.MEMBER, 1, it, "HDFC") for it in ("alice", "bob")]
+    await desk.gateway.engine.query(lambda state: state.store.commit(save_payouts(destinations=own)))
+    assert await count_warnings("second") == before + 1
+
+
 # -- release 3.1 ----------------------------------------------------------------
 
 
