@@ -180,7 +180,7 @@ class PayoutServiceServicer(object):
 
     def PlanPayoutRun(self, request, context):
         """Stores what `PreviewPayoutRun` returns as a planned run, which moves no money and never changes. A run has at
-        most 5,000 payouts, and is deleted unless it is started within two days.
+        most 5,000 payouts, and lapses after two days, or when a later plan for the same bank and window is started.
 
         Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay.
         """

@@ -417,7 +417,7 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
 
     PlanPayoutRun: _PayoutServicePlanPayoutRunType
     """Stores what `PreviewPayoutRun` returns as a planned run, which moves no money and never changes. A run has at
-    most 5,000 payouts, and is deleted unless it is started within two days.
+    most 5,000 payouts, and lapses after two days, or when a later plan for the same bank and window is started.
 
     Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay.
     """
@@ -623,7 +623,7 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.payout_pb2.PlanPayoutRunResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.PlanPayoutRunResponse]]:
         """Stores what `PreviewPayoutRun` returns as a planned run, which moves no money and never changes. A run has at
-        most 5,000 payouts, and is deleted unless it is started within two days.
+        most 5,000 payouts, and lapses after two days, or when a later plan for the same bank and window is started.
 
         Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay.
         """

@@ -56,6 +56,21 @@ def is_expired(run: PayoutRun, now_us: int) -> bool:
     return not run.started_at_us and now_us - run.planned_at_us > PLAN_LIFETIME_US
 
 
+def void_earlier_plans(started: PayoutRun, runs: Iterable[PayoutRun]) -> list[PayoutRun]:
+    """Return the earlier plans for the same accounts as a started run, changed so that nobody can start them.
+
+    A recovery would otherwise have to doubt an abandoned plan, although the later run has paid its accounts.
+    """
+    return [
+        replace(run, payout_count=0)
+        for run in runs
+        if (run.bank, run.window) == (started.bank, started.window)
+        and not run.started_at_us
+        and run.planned_at_us < started.planned_at_us
+        and run.payout_count
+    ]
+
+
 def is_void(destination: PayoutDestination, user: User) -> bool:
     """Return whether a thief may have entered a destination. Securing deletes it, but a recovery can revive it."""
     return destination.source is DestinationSource.MEMBER and destination.set_at_us <= user.secured_at_us

@@ -53,7 +53,7 @@ async def require_run(run_id: str, state: ReadState) -> PayoutRun:
     """Return a run that has been planned completely. Raises `NotFound`."""
     run = await state.store.tables.payouts.load_run(run_id) if _ID.fullmatch(run_id) else None
     if not (run and run.payout_count):
-        raise NotFound("there is no such payout run: a plan is deleted unless it is started within two days")
+        raise NotFound("there is no such payout run: a plan lapses after two days, or when a later one is started")
     return run
 
 

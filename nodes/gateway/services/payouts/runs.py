@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from nodes.common.clock import clock
 from nodes.core.closed_loop.batches import PAYOUT_REASON, account_of, is_final_decline
-from nodes.core.closed_loop.payout_plans import find_obstacle, is_expired
+from nodes.core.closed_loop.payout_plans import find_obstacle, is_expired, void_earlier_plans
 from nodes.core.closed_loop.payouts import LeftOut, Payout, PayoutRun, PayoutState, payout_id_of, state_of
 from nodes.core.models import BY_OPERATOR, Decision, Kind
 from nodes.core.validation import format_payment_id
@@ -52,7 +52,8 @@ async def start_run(engine: PaymentEngine, funder: Funder, run_id: str, actor: s
         _require_records(state)
         if not (run := await check_plan(run_id, state)).started_at_us:
             run = replace(run, started_at_us=clock.now_us(), started_by=actor)
-            await state.store.commit(save_payouts(runs=[run]))
+            outdated = void_earlier_plans(run, await state.store.tables.payouts.unsealed_runs())
+            await state.store.commit(save_payouts(runs=[run, *outdated]))
         return run
 
     async with payout_lock(engine):

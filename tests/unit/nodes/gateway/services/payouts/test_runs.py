@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from contextlib import suppress
 from itertools import count
 from uuid import uuid4
 
@@ -28,7 +29,7 @@ from nodes.core.validation import format_payment_id
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payouts import runs
 from nodes.gateway.services.payouts.pain import digest_file, write_file
-from nodes.rpc.errors import FailedPrecondition, Unavailable
+from nodes.rpc.errors import FailedPrecondition, NotFound, Unavailable
 from nodes.storage.gateway_tables import save_bank_transfers, save_payouts
 from tests.support.gateway.bank_statements import IBAN, give_iban
 from tests.support.gateway.calling import refusal
@@ -246,8 +247,9 @@ async def test_a_crash_between_any_two_commits_loses_no_payout_and_repeats_none(
             await office.change(user, Kind.DEPOSIT, OPENING_MINOR)
         outcomes = Counter()
         for each in rival, run_id:
-            assert (await office.start(each)).state == pb.PAYOUT_RUN_STATE_SEALED
-            outcomes.update((await office.outcomes(each)).items())
+            with suppress(NotFound):  # The rival voids a plan whose start the crash has prevented.
+                assert (await office.start(each)).state == pb.PAYOUT_RUN_STATE_SEALED
+                outcomes.update((await office.outcomes(each)).items())
         assert (outcomes["alice", "OPEN"], outcomes["bob", "OPEN"], office.bank.gains()) == (1, 1, [0, 0])
         if not isinstance(result, Unavailable):
             break
@@ -267,6 +269,14 @@ async def test_a_withdrawal_that_outlives_its_call_is_not_left_out(office):
     office.bank.respond()
     await repeat
     assert (await office.outcomes(run_id), office.bank.gains()) == ({"bob": "OPEN"}, [0, -OPENING_MINOR])
+
+
+async def test_starting_a_run_voids_the_earlier_plan_for_the_same_accounts(office):
+    await office.ask("bob")
+    earlier, later = await office.plan(), await office.plan()
+    await office.start(later)
+    with pytest.raises(NotFound):
+        await office.start(earlier)
 
 
 async def test_two_concurrent_runs_answer_each_request_once(office):
