@@ -64,7 +64,7 @@ class PayoutRun(Record, frozen=True):
     planned_at_us: int
     planned_by: str
     payout_count: int = 0
-    """The number of planned payouts. A run cannot start while it is 0: until all are stored, or once it is void."""
+    """The number of planned payouts. It is 0 while the plan is incomplete or void, which prevents its start."""
     started_at_us: int = 0
     started_by: str = ""
     sealed_at_us: int = 0
