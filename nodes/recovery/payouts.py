@@ -31,6 +31,7 @@ from nodes.core.history.records import RECORDS_PAGE
 from nodes.core.models import BY_OPERATOR, Decision, Kind
 from nodes.core.validation import parse_payment_id
 from nodes.gateway.services.bulk_funding.attempts import Series, load_series
+from nodes.gateway.services.payouts.resolutions import find_status_change
 from nodes.storage.copy import pages
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.gateway_tables import save_payouts
@@ -128,7 +129,7 @@ async def doubt_lost_payouts(
     }
     open_runs = set(cut_off)
     async for page in _page_payouts(store):
-        destinations, changed = await reader.load_destinations({payout.user for payout in page}), []
+        changed = []
         for old, matched in zip(page, await _match_decisions(store, page), strict=True):
             new, state = matched, state_of(matched)
             if old.run_id in cut_off and state is PayoutState.PLANNED and old.replaces and not old.withdrawal_id:
@@ -136,7 +137,7 @@ async def doubt_lost_payouts(
             elif state not in (PayoutState.LEFT_OUT, PayoutState.PUT_BACK, PayoutState.REPLACED) and (
                 old.run_id in cut_off
                 or (not new.withdrawal_id and (old.withdrawal_id or old.id in traces) and not new.shortfall_minor)
-                or (state is PayoutState.OWED and (old.user in destinations or not old.withdrawal_id))
+                or await _may_be_taken_over(store, new)
             ):
                 new = _doubt(new)
             if state_of(new) is PayoutState.OPEN:
@@ -148,6 +149,15 @@ async def doubt_lost_payouts(
     for run_id in sorted(open_runs):
         if (run := cut_off.get(run_id) or await reader.load_run(run_id)) and not run.downloads:
             await store.commit(save_payouts(runs=[with_download(run, Download(ends_at_us, LOST_DOWNLOAD))]))
+
+
+async def _may_be_taken_over(store: GatewayStore, payout: Payout) -> bool:
+    """Return whether a payout is owed, or may have become so. A takeover leaves no trace in a ledger."""
+    if (state := state_of(payout)) not in (PayoutState.OPEN, PayoutState.RETURNED):
+        return state is PayoutState.OWED
+    before = (await store.chain_head()).last_sequence + 1
+    last = await find_status_change(store, payout.user, payout.bank, before, payout.withdrawn_sequence)
+    return last is not None and last.kind is Kind.CLOSE
 
 
 async def _trace_withdrawals(store: GatewayStore, after: int) -> dict[str, Payout]:

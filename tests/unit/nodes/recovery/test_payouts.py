@@ -275,7 +275,18 @@ def test_a_claim_that_a_lost_run_could_have_paid_is_in_doubt(site):
         ask(nodes, "bob", 1)
     with forgotten(site) as nodes:
         nodes.pay()
-    assert states(site, *claims) == [PayoutState.IN_DOUBT, PayoutState.OWED]
+    assert states(site, *claims) == [PayoutState.IN_DOUBT] * 2
+
+
+@pytest.mark.parametrize("fields", [{}, {"returned_date": "2027-01-05"}])
+def test_a_closed_accounts_payout_that_a_lost_run_could_have_replaced_is_in_doubt(site, fields):
+    with site.running() as nodes:
+        payouts = withdraw(nodes, amount_minor=site.before["SBI"]["bob"], **fields), withdraw(nodes, "alice")
+        assert nodes.submit(order(Kind.CLOSE, "bob")).decision.is_committed
+        seal(nodes, **DOWNLOADED)
+    with forgotten(site) as nodes:
+        move(nodes, replace(payouts[1], id=new_payout_id(new_id())))
+    assert states(site, *payouts) == [PayoutState.IN_DOUBT, PayoutState.OPEN]
 
 
 def test_a_recovery_with_the_whole_commit_log_changes_no_payout(site):
