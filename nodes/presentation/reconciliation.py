@@ -107,7 +107,7 @@ ITEM_KINDS = {
     "open_payout": "Payout not yet sent",
     "returned_payout": "Payout that came back",
     "payout_in_wallet": "Payout that was sent, but is still in the wallet",
-    "paid_by_hand": "Payout paid by hand",
+    "paid_by_hand": "Payout recorded as paid",
     "payout_entry": "Payout on the bank account",
     "payout_written_off": "Payout that its wallet no longer covered",
 }

@@ -130,7 +130,12 @@ def _marked_by_entry(last_date: str) -> tuple[str, str]:
 
 
 _MARKS_PAYOUT = " OR ".join(f"EXISTS (SELECT 1 {clauses})" for clauses in _marked_by_entry("$8"))
-_PAID_BY_HAND = f"resolution = {PayoutResolution.PAID_BY_HAND:d} AND resolved_at_us <= $2"
+_PAID_BY_HAND = f"""
+resolved_at_us <= $2 AND resolution IN ({PayoutResolution.PAID_BY_HAND:d}, {PayoutResolution.BANK_PAID:d})
+AND (resolution = {PayoutResolution.PAID_BY_HAND:d}
+    OR NOT ({_is_booked("sent_entry_id", "$3")} OR {_is_booked("return_entry_id", "$3")}))
+"""
+"""Until an entry is matched with it, a payout that the bank has paid also offsets one of the other debits."""
 _WRITTEN_OFF = f"""
 resolution IN ({PayoutResolution.PAID_BY_HAND:d}, {PayoutResolution.BANK_PAID:d}) AND resolved_at_us <= $2
 AND shortfall_minor > 0
@@ -257,15 +262,15 @@ class BooksReader:
     # -- payouts ----------------------------------------------------------------
 
     async def sum_paid_by_hand(self, scope: PayoutScope) -> list[tuple[bool, int]]:
-        """Return the sums of the payouts that staff have paid by hand, by whether they paid in cash."""
+        """Return the sums of the payouts that were paid without a matched entry, by whether it was in cash."""
         select = f"SELECT is_cash, {_SUMS} FROM payout WHERE bank = $1 AND {_PAID_BY_HAND} GROUP BY 1"  # noqa: S608
-        rows = await self._query(select, scope.bank, scope.until_us)
+        rows = await self._query(select, scope.bank, scope.until_us, scope.last_date)
         return [(bool(is_cash), sum_minor) for is_cash, sum_minor in _join_sums(rows)]
 
     async def list_paid_by_hand(self, scope: PayoutScope) -> list[Payout]:
         """Return those payouts."""
         clauses = f"WHERE bank = $1 AND {_PAID_BY_HAND} ORDER BY id"
-        return await self._select(PAYOUT, clauses, scope.bank, scope.until_us)
+        return await self._select(PAYOUT, clauses, scope.bank, scope.until_us, scope.last_date)
 
     async def list_written_off(self, scope: PayoutScope) -> list[Payout]:
         """Return the payouts that were paid, but that a wallet could no longer cover after a step back."""

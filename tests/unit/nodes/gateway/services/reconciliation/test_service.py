@@ -640,6 +640,17 @@ async def test_a_payout_that_is_back_in_its_wallet_is_owed_once_and_what_the_wal
     assert await office.lines() == {"MEMBERS": 1930, "REAL_ACCOUNT": 1900, "OTHER_DEBITS": -30}
 
 
+@ON_BOTH_DATABASES
+async def test_a_payout_that_the_bank_has_paid_offsets_the_other_debits_until_its_own_is_matched(office):
+    await (payouts := Payouts(office)).start()
+    await payouts.resolve(2, PayoutResolution.BANK_PAID, is_in_doubt=True)
+    await payouts.upload(payouts.entry(-100, 0))
+    lines = {"MEMBERS": 1500, "PAYOUTS": 100}
+    assert await office.lines() == lines | {"OTHER_WITHDRAWALS": 300, "REAL_ACCOUNT": 1900}
+    assert await payouts.upload(payouts.entry(-300, 2)) == ["PAYOUT_SENT"]
+    assert await office.lines() == lines | {"REAL_ACCOUNT": 1600}
+
+
 async def test_a_payout_that_is_diverted_or_paid_twice_is_a_shortfall(office):
     await (payouts := Payouts(office)).start()
     await payouts.resolve(0, PayoutResolution.PUT_BACK)
