@@ -12,6 +12,7 @@ NOTE_TEXTS = {
     Note.ENTERED_BY_STAFF: "Staff have entered the IBAN",
     Note.SET_BY_PROPOSER: "The proposer has set the IBAN",
     Note.LOGIN_CHANGED: "The login was changed recently",
+    Note.EARLIER_LOSS: "An earlier payout was recorded as a loss, so this money may already have been paid",
     Note.FAILED_BEFORE: "The last transfer to this IBAN failed",
 }
 LEFT_OUT_TEXTS = {

@@ -141,7 +141,8 @@ def test_going_back_keeps_a_downloaded_file_and_freezes_its_accounts_until_staff
     campus.run("settlement", "close", "1")
     campus.run(*pay, expect=1)
 
-    campus.run("payout", "resolve", "bank-paid", cafe.id, "--reason=on the statement")
+    campus.run("payout", "resolve", "bank-paid", cafe.id, "--reason=on the statement", expect=1)
+    campus.run("payout", "resolve", "bank-paid", cafe.id, "--reason=on the statement", "--accept-loss")
     campus.run("payout", "resolve", "bank-did-not-pay", bar.id, "--reason=rejected")
     assert (list_accounts(), list_payouts()["cafe"].shortfall_minor) == ([(1000, False), (0, False)], 500)
     campus.run(*pay)

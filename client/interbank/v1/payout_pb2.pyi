@@ -121,6 +121,8 @@ class _PayoutNoteEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._Enu
     """The member's login was reset or changed shortly before her request, or since."""
     PAYOUT_NOTE_FAILED_BEFORE: _PayoutNote.ValueType  # 9
     """The user's last transfer to this IBAN was returned or put back."""
+    PAYOUT_NOTE_EARLIER_LOSS: _PayoutNote.ValueType  # 10
+    """A part of an earlier payout was recorded as a loss, so the owner may already have received this money."""
 
 class PayoutNote(_PayoutNote, metaclass=_PayoutNoteEnumTypeWrapper):
     """Something unusual about a payout."""
@@ -144,6 +146,8 @@ PAYOUT_NOTE_LOGIN_CHANGED: PayoutNote.ValueType  # 8
 """The member's login was reset or changed shortly before her request, or since."""
 PAYOUT_NOTE_FAILED_BEFORE: PayoutNote.ValueType  # 9
 """The user's last transfer to this IBAN was returned or put back."""
+PAYOUT_NOTE_EARLIER_LOSS: PayoutNote.ValueType  # 10
+"""A part of an earlier payout was recorded as a loss, so the owner may already have received this money."""
 Global___PayoutNote: typing_extensions.TypeAlias = PayoutNote
 
 class _PayoutLeftOut:
@@ -1211,6 +1215,7 @@ class ResolvePayoutsRequest(google.protobuf.message.Message):
     ACTOR_FIELD_NUMBER: builtins.int
     REASON_FIELD_NUMBER: builtins.int
     UNDOWNLOADED_RUN_IDS_FIELD_NUMBER: builtins.int
+    ACCEPT_LOSS_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     """The run whose open payouts are all resolved. `BANK_PAID` and `BANK_DID_NOT_PAY` apply to those in doubt."""
     resolution: Global___PayoutResolution.ValueType
@@ -1223,6 +1228,8 @@ class ResolvePayoutsRequest(google.protobuf.message.Message):
     """
     reason: builtins.str
     """The reason, for the approver and the audit log: up to 140 characters on one line."""
+    accept_loss: builtins.bool
+    """True to record as a loss what a wallet lacks of a discarded withdrawal. Otherwise, that payout stays in doubt."""
     @property
     def payout_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The payouts to resolve. Give either these or `run_id`."""
@@ -1243,8 +1250,9 @@ class ResolvePayoutsRequest(google.protobuf.message.Message):
         actor: builtins.str = ...,
         reason: builtins.str = ...,
         undownloaded_run_ids: collections.abc.Iterable[builtins.str] | None = ...,
+        accept_loss: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "is_cash", b"is_cash", "payout_ids", b"payout_ids", "reason", b"reason", "resolution", b"resolution", "run_id", b"run_id", "undownloaded_run_ids", b"undownloaded_run_ids"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accept_loss", b"accept_loss", "actor", b"actor", "is_cash", b"is_cash", "payout_ids", b"payout_ids", "reason", b"reason", "resolution", b"resolution", "run_id", b"run_id", "undownloaded_run_ids", b"undownloaded_run_ids"]) -> None: ...
 
 Global___ResolvePayoutsRequest: typing_extensions.TypeAlias = ResolvePayoutsRequest
 

@@ -255,8 +255,11 @@ class PayoutServiceServicer(object):
         """Records what has become of payouts that the bank has rejected or returned, or that are in doubt.
 
         An open or returned payout can be put back or paid by hand, and an owed one can be paid by hand. If a payout
-        in doubt was paid, by the bank or by hand, a discarded withdrawal is made again, up to the account's balance.
-        Otherwise, its money stays in the wallet or returns to it.
+        in doubt was paid, by the bank or by hand, a discarded withdrawal is made again. Otherwise, its money stays in
+        the wallet or returns to it. The bank transfers that the doubt's freeze has declined are credited first.
+
+        A payout that its wallet cannot cover stays in doubt without `accept_loss`, and also while a bank transfer or
+        another payout may still add money to that wallet.
 
         Errors:
 

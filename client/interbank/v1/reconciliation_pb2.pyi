@@ -147,7 +147,7 @@ class _ReconciliationItemKindEnumTypeWrapper(google.protobuf.internal.enum_type_
     RECONCILIATION_ITEM_KIND_PAYOUT_IN_WALLET: _ReconciliationItemKind.ValueType  # 23
     """A payout that has left the real account, although its money is in `account`, usually after a step back."""
     RECONCILIATION_ITEM_KIND_PAID_BY_HAND: _ReconciliationItemKind.ValueType  # 24
-    """A payout from `account` that staff have paid by hand."""
+    """A payout from `account` that staff have paid by hand, or have recorded as paid without a matched entry."""
     RECONCILIATION_ITEM_KIND_PAYOUT_ENTRY: _ReconciliationItemKind.ValueType  # 25
     """The debit or the return of payouts. Among the other debits, it is what differs from those payouts, such as a fee."""
     RECONCILIATION_ITEM_KIND_PAYOUT_WRITTEN_OFF: _ReconciliationItemKind.ValueType  # 26
@@ -204,7 +204,7 @@ RECONCILIATION_ITEM_KIND_RETURNED_PAYOUT: ReconciliationItemKind.ValueType  # 22
 RECONCILIATION_ITEM_KIND_PAYOUT_IN_WALLET: ReconciliationItemKind.ValueType  # 23
 """A payout that has left the real account, although its money is in `account`, usually after a step back."""
 RECONCILIATION_ITEM_KIND_PAID_BY_HAND: ReconciliationItemKind.ValueType  # 24
-"""A payout from `account` that staff have paid by hand."""
+"""A payout from `account` that staff have paid by hand, or have recorded as paid without a matched entry."""
 RECONCILIATION_ITEM_KIND_PAYOUT_ENTRY: ReconciliationItemKind.ValueType  # 25
 """The debit or the return of payouts. Among the other debits, it is what differs from those payouts, such as a fee."""
 RECONCILIATION_ITEM_KIND_PAYOUT_WRITTEN_OFF: ReconciliationItemKind.ValueType  # 26

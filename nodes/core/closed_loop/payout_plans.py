@@ -163,13 +163,18 @@ def has_failed(iban: str, destination: PayoutDestination | None, payouts: Iterab
 
 
 def find_notes(run: PayoutRun, payout: Payout, payee: Payee, name: str, iban_users: Counter[str]) -> Note:
-    """Return what is unusual about an addressed payout's destination.
+    """Return what is unusual about an addressed payout, apart from its amount.
 
     ``name`` is the owner's name on record, and ``iban_users`` counts the destinations that have each IBAN. Once
     the bank has sent money to a destination, only the notes that can arise later are repeated.
     """
+    has_loss = any(
+        other.shortfall_minor and other.bank == payout.bank
+        for other in payee.payouts
+        if state_of(other) in (PayoutState.SENT, PayoutState.PAID_BY_HAND)
+    )
     if not (payout.iban and (destination := payee.destination)):
-        return Note(0)
+        return Note.EARLIER_LOSS if has_loss else Note(0)
     sent = [other for other in payee.payouts if state_of(other) is PayoutState.SENT]
     is_new = not (sent and sent[0].created_at_us > destination.set_at_us)
     has_changed = destination.is_changed or (sent and sent[0].iban not in ("", payout.iban))
@@ -181,6 +186,7 @@ def find_notes(run: PayoutRun, payout: Payout, payee: Payee, name: str, iban_use
         (is_new and payout.holder != destination.holder, Note.TRANSLITERATED),
         (is_by_staff and not run.window, Note.ENTERED_BY_STAFF),
         (is_new and is_by_staff and destination.set_by == run.planned_by, Note.SET_BY_PROPOSER),
+        (has_loss, Note.EARLIER_LOSS),
         (has_failed(payout.iban, destination, payee.payouts), Note.FAILED_BEFORE),
     )
     return Note(sum(note for applies, note in notes if applies))

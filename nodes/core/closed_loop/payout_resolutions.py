@@ -71,6 +71,12 @@ def needs_freeze(payout: Payout) -> bool:
     return state_of(payout) is PayoutState.IN_DOUBT and not payout.withdrawal_id
 
 
+def may_add_money(payout: Payout) -> bool:
+    """Return whether a payout waits for a resolution that may deposit its money."""
+    is_waiting = state_of(payout) in (PayoutState.IN_DOUBT, PayoutState.RETURNED)
+    return is_waiting and bool(payout.withdrawal_id) and bool(payout.returned_date or not payout.sent_date)
+
+
 def with_withdrawal(payout: Payout, withdrawal: Decision | None) -> Payout:
     """Return a payout that records this committed withdrawal, or none."""
     if withdrawal is None:

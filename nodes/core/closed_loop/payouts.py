@@ -112,6 +112,7 @@ class Note(IntFlag):
     SET_BY_PROPOSER = 64
     LOGIN_CHANGED = 128
     FAILED_BEFORE = 256
+    EARLIER_LOSS = 512
 
 
 class LeftOut(IntEnum):

@@ -274,6 +274,9 @@ def show(*, run_id: str | None, output: str, folder: ClusterFolder) -> None:
 @click.argument("payout_ids", metavar="[PAYOUT]...", nargs=-1)
 @click.option("--run", "run_id", metavar="RUN", help="Resolve all open payouts of this run.")
 @click.option("--cash", is_flag=True, help="With `paid-by-hand`: the money was paid in cash.")
+@click.option(
+    "--accept-loss", is_flag=True, help="Record what a wallet lacks of a paid payout in doubt as a loss."
+)
 @click.option("--reason", required=True, help="Why you resolve the payouts. It is recorded permanently.")
 @by_option
 @output_option
@@ -284,6 +287,7 @@ def resolve(
     payout_ids: tuple[str, ...],
     run_id: str | None,
     cash: bool,
+    accept_loss: bool,
     reason: str,
     actor: str,
     output: str,
@@ -314,6 +318,7 @@ def resolve(
         run_id=run_id or "",
         resolution=PayoutResolution.Value(f"PAYOUT_RESOLUTION_{resolution.upper().replace('-', '_')}"),
         is_cash=cash,
+        accept_loss=accept_loss,
         actor=actor,
         reason=reason,
     )

@@ -185,6 +185,21 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             items = await self._record_outcomes([item])
         return pb.ResolveTransferResponse(transfer=(await encode_items(self._engine, items))[0])
 
+    async def retry_declined(self, transfers: Sequence[BankTransfer], actor: str, others: Iterable[str]) -> None:
+        """Credit those of some recorded transfers that an import could still credit to the same accounts.
+
+        ``others`` is as for `Funder.order`. Raises `RpcError`, as that does.
+        """
+        accounts = {transfer.id: transfer.account for transfer in transfers}
+        async with self._exclusively():
+            current = await self._engine.read(lambda state: state.store.tables.bank_transfers.load_many(accounts))
+            items = await read_items(self._engine, current)
+            due = [(it.transfer, it.account) for it in items if it.transfer and it.is_creditable]
+            await self._deposit(
+                [(it, account) for it, account in due if account == accounts[it.id]], actor, others
+            )
+            await self._record_outcomes(items)
+
     @asynccontextmanager
     async def _exclusively(self) -> AsyncIterator[None]:
         """Keep two imports from both finding a transfer new, and an import from crediting a dismissed one."""

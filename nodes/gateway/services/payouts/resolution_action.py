@@ -13,7 +13,15 @@ from nodes.core.closed_loop.payouts import Payout, PayoutResolution, PayoutState
 from nodes.core.models import Kind
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.people import read_owner_names
-from nodes.gateway.services.payouts.resolutions import Selection, read_balances, select_payouts
+from nodes.gateway.services.payouts.resolutions import (
+    Selection,
+    explain_problems,
+    find_frozen_out,
+    read_balances,
+    read_open_transfers,
+    refuse_losses,
+    select_payouts,
+)
 from nodes.gateway.services.payouts.returns import check_returns
 from nodes.gateway.services.proposals.action import Action, Description, Scope, warn
 from nodes.rpc.errors import FailedPrecondition
@@ -56,24 +64,57 @@ async def _describe(request: ResolvePayoutsRequest, scope: Scope) -> Description
         details.append(("Statements", f"{bank}: " + (f"imported through {day}" if day else "none is imported")))
     if selection.resolution is PayoutResolution.PAID_BY_HAND:
         details.append(("Paid in cash", "Yes" if request.is_cash else "No"))
+    if request.accept_loss:
+        details.append(("Loss", "Whatever a wallet lacks is recorded as a loss."))
     details += [("Effect", effect), ("Reason", request.reason)]
     owners = f"the payout of {left[0].account}" if len(left) == 1 else f"{len(left):,} payouts"
     total = money(sum(payout.amount_minor for payout in left))
-    withdrawals = [it for it in left if rules.transaction_for(it, selection.resolution) is Kind.WITHDRAWAL]
-    funds = {account: it.available_minor for account, it in (await read_balances(engine, withdrawals)).items()}
-    shortfalls = []
-    for payout in withdrawals:
-        available_minor = max(0, funds.get(payout.account, 0))
-        funds[payout.account] = available_minor - payout.amount_minor
-        if available_minor < payout.amount_minor:
-            shortfalls.append(
-                f"{payout.account} lacks {money(payout.amount_minor - available_minor)} of its payout, which is"
-                " recorded as a loss. If the recovery has discarded a top-up of this account, unfreeze the account"
-                " and repeat that top-up first."
-            )
     doubts = await engine.read(partial(check_returns, left))
-    warnings = warn(*_warn_of_second_payment(selection), *doubts, *limit(shortfalls))
+    wallets = await _warn_of_wallets(request, selection, scope)
+    warnings = warn(*_warn_of_second_payment(selection), *doubts, *wallets)
     return Description(title.format(f"{owners} ({total})"), details + warnings)
+
+
+async def _warn_of_wallets(request: ResolvePayoutsRequest, selection: Selection, scope: Scope) -> list[str]:
+    """Describe the credits and the shortfalls. Raises `FailedPrecondition` if every payout would stay in doubt."""
+    engine, currency, resolution = scope.engine, scope.access.currency, selection.resolution
+    doubts, money = [it for it in selection.left if it.is_in_doubt], partial(format_money, currency=currency)
+    balances = await read_balances(engine, doubts)
+    funds = Counter({account: balance.available_minor for account, balance in balances.items()})
+    transfers = await find_frozen_out(engine, await read_open_transfers(engine, doubts))
+    for transfer in transfers:
+        funds[transfer.account] += transfer.amount_minor
+    shortfalls = {}
+    for payout in (it for it in doubts if rules.transaction_for(it, resolution) is Kind.WITHDRAWAL):
+        if (lack_minor := payout.amount_minor - max(0, funds[payout.account])) > 0:
+            shortfalls[payout] = lack_minor
+        funds[payout.account] -= payout.amount_minor
+    settled = {it.id for it in transfers} | {it.id for it in doubts if not it.returned_date}
+    refused = await refuse_losses(engine, request, shortfalls, currency, settled)
+    if len(refused) == len(selection.left) and not any(payout.pending_resolution for payout in refused):
+        raise FailedPrecondition(explain_problems(refused))
+    warnings = limit([f"The payout of {it.account} stays in doubt, because {why}." for it, why in refused.items()])
+    if transfers:
+        warnings.append(
+            f"This first credits the bank transfers that were declined while these accounts were frozen"
+            f" ({len(transfers):,}, {money(sum(it.amount_minor for it in transfers))} in total). If you have sent"
+            " one back, or deposited it by hand, dismiss it first."
+        )
+    if losses := sorted(
+        ((minor, it.account) for it, minor in shortfalls.items() if it not in refused), reverse=True
+    ):
+        warnings.append(
+            f"{money(sum(minor for minor, _ in losses))} is recorded as a LOSS. Do not repeat the discarded"
+            " top-ups of these wallets afterwards, because their owners have received that money."
+        )
+        warnings += limit([f"{account} lacks {money(minor)} of its payout." for minor, account in losses])
+    closed = sum(bool(it.withdrawal_id) and it.account not in balances for it in doubts)
+    if closed and resolution in (PayoutResolution.PUT_BACK, PayoutResolution.BANK_DID_NOT_PAY):
+        warnings.append(
+            f"The accounts of {closed:,} of these payouts are closed, so a run that a recovery has lost may have"
+            " paid them without a trace. Look for later transfers to their owners, who would be PAID TWICE."
+        )
+    return warnings
 
 
 def _warn_of_second_payment(selection: Selection) -> Iterator[str]:

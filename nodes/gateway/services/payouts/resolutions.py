@@ -4,30 +4,36 @@ A resolution is committed as pending before it moves money, and no other resolut
 Its transaction has a payment ID from the payout's own series, so a repeat finds that transaction.
 
 A step back in time freezes the account of a payout in doubt, also under an ID from that payout's series. Only such
-a freeze is ever lifted here.
+a freeze is ever lifted here, and the bank transfers that it has declined are then credited before anything is
+withdrawn. What a wallet still lacks is a loss only if the request accepts that, and nothing can still make it up.
 """
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from interbank.money import format_money
 from interbank.v1 import payout_pb2 as pb
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED, ACCOUNT_STATUS_FROZEN, Balance
 from nodes.common.clock import clock
 from nodes.core.closed_loop import payout_resolutions as rules
+from nodes.core.closed_loop.bank_transfers import BankTransfer, State, is_worth_repeating
 from nodes.core.closed_loop.batches import PASSING_REASONS
 from nodes.core.closed_loop.payouts import Payout, PayoutResolution, PayoutRun, payout_id_of, state_of
 from nodes.core.kinds import STATUS_CHANGES
-from nodes.core.models import BY_OPERATOR, THE_BANK, Decision, Kind, Transaction
+from nodes.core.models import BY_OPERATOR, THE_BANK, Decision, Kind, Reason, Transaction
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_actor, parse_reason
 from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.services.bank_statements.outcomes import Item, page_open_items
 from nodes.gateway.services.bank_statements.payouts import match_recorded_entries
+from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.attempts import Series, load_series
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
@@ -36,6 +42,7 @@ from nodes.gateway.services.payouts.returns import check_returns
 from nodes.presentation.declines import explain_decline
 from nodes.rpc.context import current_caller
 from nodes.rpc.errors import RETRY_AFTER_S, Aborted, FailedPrecondition, NotFound, Unavailable
+from nodes.storage.copy import pages
 from nodes.storage.gateway_tables import save_payouts
 from nodes.storage.interface import GatewayStore
 
@@ -59,8 +66,9 @@ class Selection(NamedTuple):
 
     @property
     def left(self) -> list[Payout]:
-        """The payouts that are not resolved yet."""
-        return [payout for payout in self.payouts if not rules.is_resolved(payout, self.resolution)]
+        """The payouts that are not resolved yet. Those with a withdrawal come first, as they may fill a wallet."""
+        left = [payout for payout in self.payouts if not rules.is_resolved(payout, self.resolution)]
+        return sorted(left, key=lambda payout: not payout.withdrawal_id)
 
     def find_obstacle(self, payout: Payout) -> str:
         """See `nodes.core.closed_loop.payout_resolutions.find_obstacle`."""
@@ -73,10 +81,11 @@ class Selection(NamedTuple):
         if not has_begun and (
             problems := {payout: text for payout in left if (text := self.find_obstacle(payout))}
         ):
-            raise FailedPrecondition(_explain(problems))
+            raise FailedPrecondition(explain_problems(problems))
 
 
-def _explain(problems: Mapping[Payout, str]) -> str:
+def explain_problems(problems: Mapping[Payout, str]) -> str:
+    """Return one sentence about the payouts that cannot be resolved, from the reason for each."""
     payout, text = next(iter(problems.items()))
     others = f" ({len(problems) - 1:,} more cannot be resolved either)" if len(problems) > 1 else ""
     return f"the payout {payout.id} of {payout.account} cannot be resolved, because {text}{others}"
@@ -133,14 +142,73 @@ async def read_balances(engine: PaymentEngine, payouts: Sequence[Payout]) -> dic
     return found
 
 
-async def find_status_change(store: GatewayStore, user: str, bank: str, before: int) -> Transaction | None:
-    """Return the last committed freeze, unfreeze or closure of an account before a sequence number, or None."""
-    while page := await store.history(user, before, _HISTORY_PAGE):
-        for transaction in (decision.transaction for decision in page if decision.is_committed):
+async def find_status_change(
+    store: GatewayStore, user: str, bank: str, before: int, after: int = 0
+) -> Transaction | None:
+    """Return an account's last committed freeze, unfreeze or closure between two sequence numbers, or None."""
+    while before > after and (page := await store.history(user, before, _HISTORY_PAGE)):
+        for transaction in (it.transaction for it in page if it.is_committed and it.sequence > after):
             if transaction.kind in STATUS_CHANGES and transaction.payer_bank == bank:
                 return transaction
         before = page[-1].sequence
     return None
+
+
+async def read_open_transfers(engine: PaymentEngine, payouts: Sequence[Payout]) -> list[Item]:
+    """Return the open bank transfers of the accounts whose payouts have been in doubt. Some may be credited."""
+    if not (accounts := {payout.account for payout in payouts if payout.is_in_doubt}):
+        return []
+    return [item async for page in page_open_items(engine) for item in page if item.account in accounts]
+
+
+async def find_frozen_out(engine: PaymentEngine, items: Sequence[Item]) -> list[BankTransfer]:
+    """Return the matched transfers that were declined because a payout in doubt had frozen their accounts."""
+
+    async def read(page: list[BankTransfer], state: ReadState) -> list[BankTransfer]:
+        series, found = {transfer: Series.of_row_id(transfer.row_id) for transfer in page}, []
+        await load_series(state.store, series.values())
+        for transfer, one in series.items():
+            last = next((it for it in reversed(one.attempts()) if not is_worth_repeating(it)), None)
+            if last and last.reason is Reason.PAYEE_CANNOT_RECEIVE:
+                user = transfer.account.partition("@")[0]
+                change = await find_status_change(state.store, user, transfer.bank, last.sequence)
+                found += [transfer] if change and payout_id_of(change.payment_id, Kind.FREEZE) else []
+        return found
+
+    due = [item.transfer for item in items if item.transfer and item.is_creditable]
+    return [transfer for page in pages(due, _PAGE) for transfer in await engine.read(partial(read, page))]
+
+
+async def refuse_losses(
+    engine: PaymentEngine,
+    request: pb.ResolvePayoutsRequest,
+    shortfalls: Mapping[Payout, int],
+    currency: str,
+    settled: Collection[str] = (),
+) -> dict[Payout, str]:
+    """Return why some ``shortfalls``, in minor units, must not be recorded as losses.
+
+    ``settled`` has the IDs of the transfers and the payouts that will have been dealt with by then.
+    """
+
+    async def read(page: list[Payout], state: ReadState) -> list[Payout]:
+        return await state.store.tables.payouts.of_users({payout.user for payout in page})
+
+    remedies = {
+        item.account: "credit or dismiss its waiting bank transfer first"
+        for item in await read_open_transfers(engine, [*shortfalls])
+        if item.transfer and item.transfer.id not in settled and item.state in (State.MATCHED, State.DECLINED)
+    }
+    for page in pages(shortfalls, _PAGE):
+        for other in await engine.read(partial(read, page)):
+            if rules.may_add_money(other) and other.id not in settled:
+                remedies[other.account] = f"resolve its payout {other.id} first"
+    otherwise = "" if request.accept_loss else "upload the latest statements, or else accept the loss"
+    return {
+        payout: f"its wallet lacks {format_money(shortfall_minor, currency)}: {remedy}"
+        for payout, shortfall_minor in shortfalls.items()
+        if (remedy := remedies.get(payout.account, otherwise))
+    }
 
 
 def status_change(payout: Payout, kind: Kind, payment_id: bytes, currency: str, actor: str) -> Transaction:
@@ -162,9 +230,17 @@ def _pages(payouts: Sequence[Payout]) -> Iterator[list[Payout]]:
 class Resolver:
     """Resolves payouts for one term of leadership, one request at a time."""
 
-    def __init__(self, engine: PaymentEngine, audit: PaymentAuditLog, submitter: Submitter, currency: str) -> None:
+    def __init__(
+        self,
+        engine: PaymentEngine,
+        audit: PaymentAuditLog,
+        submitter: Submitter,
+        currency: str,
+        statements: BankStatementService,
+    ) -> None:
         self.engine, self.submitter, self.currency = engine, submitter, currency
         self.funder = Funder(engine, submitter, currency)
+        self.statements = statements
         self._audit = audit
         self._lock = asyncio.Lock()
 
@@ -182,12 +258,13 @@ class Resolver:
                 facts = {"resolution": selection.resolution.name, "payouts": [payout.id for payout in left]}
                 self._audit.record(caller, "resolve_payouts", actor=request.actor, reason=request.reason, **facts)
             problems: dict[Payout, str] = {}
+            transfers = await read_open_transfers(self.engine, left)
             for page in _pages(left):
-                problems |= await _Page(self, request, selection, page).run()
+                problems |= await _Page(self, request, selection, page).run(transfers)
             await match_recorded_entries(self.engine)
             if problems:
                 error = FailedPrecondition if len(problems) == len(selection.payouts) else Aborted
-                raise error(_explain(problems))
+                raise error(explain_problems(problems))
             selection = await self.engine.read(partial(select_payouts, request))
         return pb.ResolvePayoutsResponse(payouts=[payout_to_proto(payout) for payout in selection.payouts])
 
@@ -207,12 +284,15 @@ class _Page:
         """The payouts that have ever been in doubt, by account."""
         self._problems: dict[Payout, str] = {}
 
-    async def run(self) -> dict[Payout, str]:
-        """Return why each payout that is left could not be resolved."""
+    async def run(self, transfers: Sequence[Item]) -> dict[Payout, str]:
+        """Return why each payout that is left could not be resolved. See also `read_open_transfers`."""
         balances = await read_balances(self._engine, [it for it in self._payouts if self._needs_bank(it)])
         await self._engine.query(self._begin)
         frozen = {account for account, balance in balances.items() if balance.status == ACCOUNT_STATUS_FROZEN}
         await self._set_status(Kind.UNFREEZE, [it for it in self._payouts if it.account in frozen])
+        if await self._credit([item for item in transfers if item.account in self._with_doubt]):
+            balances = await read_balances(self._engine, [it for it in self._payouts if self._needs_bank(it)])
+        await self._leave_in_doubt(balances)
         decisions = await self._move(Kind.DEPOSIT, balances) | await self._move(Kind.WITHDRAWAL, balances)
         resolved = {it.id for it in self._payouts if it.id not in decisions or decisions[it.id].is_committed}
         doubts = (it for found in self._with_doubt.values() for it in found if it.id not in resolved)
@@ -289,6 +369,37 @@ class _Page:
             )
             if not all(answer.decision.is_committed for answer in answers):
                 raise Unavailable("some payouts are left, because a bank has not changed an account's status")
+
+    async def _credit(self, items: Sequence[Item]) -> bool:
+        """Credit the transfers that a doubt's freeze has declined, and return whether there were any."""
+        if due := await find_frozen_out(self._engine, items):
+            others = [item.transfer.row_id for item in items if item.transfer]
+            with suppress(FailedPrecondition):  # A transfer that is left out still prevents a loss.
+                await self._resolver.statements.retry_declined(due, self._request.actor, others)
+        return bool(due)
+
+    async def _leave_in_doubt(self, balances: Mapping[str, Balance]) -> None:
+        """Give up the payouts that would be a loss that is not allowed, or that a lost run may have replaced."""
+        shortfalls, problems = dict[Payout, int](), dict[Payout, str]()
+        for payout in (payout for payout in self._payouts if payout.id not in self._ordered):
+            balance = balances.get(payout.account)
+            if rules.transaction_for(payout, self._resolution) is Kind.WITHDRAWAL:
+                if (lack_minor := payout.amount_minor - max(0, balance.available_minor if balance else 0)) > 0:
+                    shortfalls[payout] = lack_minor
+            elif self._resolution is PayoutResolution.BANK_PAID and payout.returned_date and not balance:
+                # It would count as returned, and be paid again, although staff may mean a later transfer.
+                problems[payout] = "it has come back: if a later transfer has paid it, record it as paid by hand"
+        problems |= await refuse_losses(self._engine, self._request, shortfalls, self._resolver.currency)
+
+        async def commit(state: GatewayState) -> None:
+            found = await state.store.tables.payouts.load_many([payout.id for payout in problems])
+            changed = [replace(payout, pending_resolution=PayoutResolution.NONE) for payout in found.values()]
+            await state.store.commit(save_payouts(changed))
+
+        if problems:
+            await self._engine.query(commit)
+            self._problems |= problems
+            self._payouts = [payout for payout in self._payouts if payout not in problems]
 
     async def _move(self, kind: Kind, balances: Mapping[str, Balance]) -> dict[str, Decision]:
         """Order the transactions of one kind, except for accounts that are closed, or have nothing to withdraw."""

@@ -9,6 +9,7 @@ from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import parse_actor
 from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
 from nodes.gateway.services.payouts import plans, records
@@ -23,9 +24,12 @@ from nodes.rpc.context import Context, current_caller, peer_host
 
 
 class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
-    """Implements payout.proto for one term of leadership. ``note_change`` is called when the books change."""
+    """Implements payout.proto for one term of leadership. ``note_change`` is called when the books change.
 
-    def __init__(
+    ``statements`` must be the gateway's own service, if it has one, because that guards the transfers' records.
+    """
+
+    def __init__(  # noqa: PLR0913 - the parts of the gateway
         self,
         engine: PaymentEngine,
         audit: PaymentAuditLog,
@@ -34,6 +38,7 @@ class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
         note_change: Callable[[], None] = lambda: None,
         *,
         needs_shipment: bool = False,
+        statements: BankStatementService | None = None,
     ) -> None:
         self._engine = engine
         self._audit = audit
@@ -42,7 +47,8 @@ class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
         self._submitter = submitter
         self._funder = Funder(engine, submitter, access.currency)
         self._note_change = note_change
-        self._resolver = Resolver(engine, audit, submitter, access.currency)
+        statements = statements or BankStatementService(engine, audit, self._funder)
+        self._resolver = Resolver(engine, audit, submitter, access.currency, statements)
         self._downloads = Downloads(engine, audit, needs_shipment=needs_shipment)
 
     async def GetPayoutStatus(

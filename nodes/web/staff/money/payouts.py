@@ -205,6 +205,7 @@ async def resolve_payouts(  # noqa: PLR0913, PLR0917 - the fields of the form
     payout: Annotated[list[str], Form(default_factory=list)],
     whole_run: Annotated[str, Form()] = "",
     resolution: Annotated[str, Form()] = "",
+    accept_loss: Annotated[str, Form()] = "",
     reason: Annotated[str, Form()] = "",
 ) -> Response:
     """Resolve the ticked payouts, or all of the run ``whole_run``. It is safe to repeat."""
@@ -217,6 +218,7 @@ async def resolve_payouts(  # noqa: PLR0913, PLR0917 - the fields of the form
             payout_ids=() if whole_run else payout,
             run_id=whole_run,
             resolution=pb.PayoutResolution.Value(name),
+            accept_loss=bool(accept_loss),
             reason=reason,
         )
         order.is_cash = resolution.endswith("_in_cash")

@@ -33,6 +33,7 @@ PUT_BACK = replace(SENT, iban="DE1", sent_date="", resolution=records.PayoutReso
         (MEMBERS, replace(OWN, holder="Ann Roé"), [], Note.TRANSLITERATED),
         (MEMBERS, replace(OWN, is_changed=True), [], Note.CHANGED_IBAN),
         (MEMBERS, OWN, [SENT], Note.CHANGED_IBAN),
+        (MEMBERS, OWN, [replace(SENT, iban="DE1", shortfall_minor=4)], Note.EARLIER_LOSS),
         (MEMBERS, OWN, [RETURNED], Note.FAILED_BEFORE),
         (MEMBERS, OWN, [replace(CLAIM, iban="DE1"), PUT_BACK], Note.FAILED_BEFORE),
         (MEMBERS, OWN, [replace(PUT_BACK, iban="", is_erased=True, created_at_us=60)], Note.FAILED_BEFORE),

@@ -43,6 +43,7 @@ EXAMPLES = {
             "run_id": Refused("run"),
             "resolution": "PAYOUT_RESOLUTION_PUT_BACK",
             "is_cash": True,
+            "accept_loss": True,
             "reason": "another",
         },
         {"undownloaded_run_ids": ["unknown"]},

@@ -6,8 +6,10 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from interbank.v1.bank_statement_pb2 import BankStatement, PreviewStatementRequest
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_FROZEN
 from interbank.v1.payout_pb2 import ResolvePayoutsRequest
+from nodes.bank_statements.transfers import request_import
 from nodes.core.closed_loop.bank_transfers import BankTransfer, State
 from nodes.core.closed_loop.payouts import (
     DestinationSource,
@@ -21,6 +23,8 @@ from nodes.core.closed_loop.payouts import (
     state_of,
 )
 from nodes.core.models import Kind
+from nodes.gateway.services.bank_statements.service import BankStatementService
+from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payouts.resolution_action import RESOLVE_PAYOUTS
 from nodes.gateway.services.payouts.resolutions import Resolver, status_change
 from nodes.gateway.services.proposals.action import Scope, WarningDetail
@@ -28,6 +32,7 @@ from nodes.rpc.context import set_caller
 from nodes.rpc.errors import Aborted, FailedPrecondition, InvalidArgument
 from nodes.storage.gateway_tables import save_bank_transfers, save_payouts
 from tests.support.every_kind import new_id
+from tests.support.gateway.bank_statements import give_iban, statement_of, transfer
 from tests.support.gateway.engine import OPERATOR
 from tests.support.gateway.funding import OPENING_MINOR, start_with_banks
 from tests.support.timing import until
@@ -41,7 +46,17 @@ DOWNLOADED = replace(RUN, downloads="4 eve\n")
 class Office:
     def __init__(self, gateway, hdfc):
         self.gateway, self.engine, self.hdfc = gateway, gateway.engine, hdfc
-        self.resolver = Resolver(gateway.engine, gateway.audit, gateway.submitter, "INR")
+        funder = Funder(gateway.engine, gateway.submitter, "INR")
+        self.statements = BankStatementService(gateway.engine, gateway.audit, funder)
+        self.resolver = Resolver(gateway.engine, gateway.audit, gateway.submitter, "INR", self.statements)
+
+    async def upload(self, *entries):
+        await self.engine.query(give_iban)
+        statement = BankStatement(**statement_of(*entries))
+        preview = await self.statements.PreviewStatement(PreviewStatementRequest(statement=statement), None)
+        request = request_import(statement, preview.transfers)
+        request.actor = "eve"
+        await self.statements.ImportStatement(request, None)
 
     async def save(self, *payouts, runs=(), destinations=()):
         await self.engine.query(lambda state: state.store.commit(save_payouts(payouts, runs, destinations)))
@@ -198,8 +213,8 @@ async def test_what_the_bank_has_paid_is_withdrawn_again_up_to_the_balance(offic
     assert not await office.warnings(request_for(PAID, first))
     await office.resolve(PAID, first)
     assert (office.hdfc.gains(), await office.is_frozen()) == ([-700, 0], True)
-    assert len(await office.warnings(request_for(PAID, second, third))) == 2
-    response = await office.resolve(PAID, second, third)
+    assert len(await office.warnings(request_for(PAID, second, third, accept_loss=True))) == 3
+    response = await office.resolve(PAID, second, third, accept_loss=True)
     assert [(it.state, it.shortfall_minor) for it in response.payouts] == [
         (PayoutState.SENT, 400),
         (PayoutState.SENT, 50),
@@ -208,6 +223,54 @@ async def test_what_the_bank_has_paid_is_withdrawn_again_up_to_the_balance(offic
     await office.save(replace(await office.load(second), returned_date="2027-01-05"))
     await office.resolve(PUT_BACK, second)
     assert office.hdfc.gains() == [-700, 0]
+
+
+async def test_the_transfers_that_a_doubt_has_frozen_out_are_credited_once_and_cover_its_payout(office):
+    payout, entry = await office.doubt(OPENING_MINOR + 40), transfer(amount_minor=40)
+    await office.upload(entry)
+    assert len(await office.warnings(request_for(PAID, payout))) == 1
+    assert (await office.resolve(PAID, payout)).payouts[0].shortfall_minor == 0
+    await office.upload(entry)
+    assert (office.hdfc.gains(), await office.is_frozen()) == ([-OPENING_MINOR, 0], False)
+
+
+async def test_a_transfer_that_another_freeze_has_declined_is_not_credited_and_prevents_a_loss(office):
+    await office.set_status(other := await office.withdraw(), Kind.FREEZE)
+    await office.upload(transfer(amount_minor=40))
+    await office.set_status(other, Kind.UNFREEZE)
+    with pytest.raises(FailedPrecondition):
+        await office.resolve(PAID, await office.doubt(OPENING_MINOR), accept_loss=True)
+    assert (office.hdfc.gains(), await office.is_frozen()) == ([-100, 0], True)
+
+
+async def test_a_loss_that_is_not_accepted_leaves_only_its_payout_in_doubt(office):
+    payouts = await office.doubt(OPENING_MINOR + 1), await office.withdraw("bob", is_in_doubt=True)
+    with pytest.raises(FailedPrecondition):
+        await office.warnings(request_for(PAID, payouts[0]))
+    with pytest.raises(Aborted):
+        await office.resolve(PAID, *payouts)
+    assert [await office.state(it) for it in payouts] == [PayoutState.IN_DOUBT, PayoutState.SENT]
+    assert (office.hdfc.gains(), await office.is_frozen()) == ([0, -100], True)
+    await office.resolve(NOT_PAID, payouts[0])
+
+
+async def test_nothing_is_a_loss_while_another_doubt_may_refill_the_wallet(office):
+    rejected, paid = await office.withdraw(is_in_doubt=True), await office.doubt(OPENING_MINOR)
+    with pytest.raises(FailedPrecondition):
+        await office.resolve(PAID, paid, accept_loss=True)
+    await office.resolve(NOT_PAID, rejected)
+    await office.resolve(PAID, paid)
+    assert office.hdfc.gains() == [-OPENING_MINOR, 0]
+
+
+async def test_a_leavers_returned_payout_in_doubt_is_not_owed_again_without_a_warning(office):
+    payout = await office.withdraw(amount_minor=OPENING_MINOR, is_in_doubt=True, returned_date="2027-01-05")
+    closure = replace(status_change(payout, Kind.FREEZE, new_id(), "INR", "eve"), kind=Kind.CLOSE)
+    await office.gateway.submitter.submit(closure)
+    assert await office.warnings(request_for(NOT_PAID, payout))
+    with pytest.raises(FailedPrecondition):
+        await office.resolve(PAID, payout)
+    await office.resolve(BY_HAND, payout)
 
 
 async def test_what_the_bank_has_not_paid_stays_in_the_wallet_and_is_requested_again(office):
@@ -242,7 +305,7 @@ async def test_a_payout_in_doubt_whose_withdrawal_has_survived_is_not_withdrawn_
 
 async def test_a_payout_whose_account_does_not_exist_is_recorded_as_a_loss(office):
     await office.save(payout := Payout(new_payout_id(new_id()), "run", "zoe", "HDFC", 9, 1, is_in_doubt=True))
-    assert (await office.resolve(PAID, payout)).payouts[0].shortfall_minor == 9
+    assert (await office.resolve(PAID, payout, accept_loss=True)).payouts[0].shortfall_minor == 9
 
 
 async def add_return(office, credit, debit=None):
