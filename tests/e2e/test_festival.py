@@ -211,10 +211,25 @@ def download(page):
     return first.value.path().read_bytes()
 
 
-def test_every_guest_is_repaid_exactly_once_despite_kills_and_a_returned_transfer(festival, open_page):
+def go_back(festival, moment_s, unlucky):
+    """Return to a moment before the run, whose guests must not be paid again, and say what the bank has paid."""
+    festival.run("down")
+    festival.run("recover", "--to", f"{datetime.fromtimestamp(moment_s, UTC):%FT%TZ}", "--yes")
+    festival.run("up")
+    festival.run("payout", "run", "--members", f"--out={festival.config.folder.root}", "--yes", expect=1)
+    import_statement(festival, expect=3)
+    with connect_gateway(festival.config) as gateway:
+        returned = next(gateway.list_payouts(user=unlucky.user))
+    festival.run("payout", "resolve", "bank-did-not-pay", returned.id, "--reason=returned")
+    festival.run("payout", "resolve", "bank-paid", f"--run={returned.run_id}", "--reason=on the statement")
+
+
+def test_every_guest_is_repaid_exactly_once_despite_kills_a_returned_transfer_and_a_step_back(festival, open_page):
     guests = [make_guest(number) for number in range(GUESTS)]
     total = sum(guest.amount for guest in guests)
     open_the_festival(festival, guests)
+    moment_s = int(time.time()) + 1
+    wait_until(lambda: time.time() > moment_s, "the moment before the run has passed")
 
     page, omar = open_page(festival, "olga", "/payouts"), log_in(festival.console_url, "omar", "omar123")
     link = propose(page, total)
@@ -254,4 +269,6 @@ def test_every_guest_is_repaid_exactly_once_despite_kills_and_a_returned_transfe
     assert_books(festival, members=1000 + unlucky.amount, payouts=0)
     assert f"€{unlucky.amount}" in wallet.get("/account/payout").texts("main form")[0]
     assert not omar.get("/payouts").select("#returned, .attention")
+    go_back(festival, moment_s, unlucky)
+    assert_books(festival, members=1000 + unlucky.amount, payouts=0)
     festival.run("audit")
