@@ -256,8 +256,8 @@ def test_takings_are_paid_once_in_whichever_order_the_windows_are_paid_out(clust
             sell(cluster, stall, "15")
     january, february = windows
     change(cluster, by_hand, "withdraw", "4")
-    outdated = plan(cluster, january, reverse).follow().form("/start")
     pay_out(cluster, january, in_order)
+    outdated = plan(cluster, january, reverse).follow().form("/start")
     pay_out(cluster, february, reverse)
     first, second = offers(cluster, january), offers(cluster, february)
     assert reverse not in first
