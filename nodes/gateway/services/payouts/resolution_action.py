@@ -107,7 +107,7 @@ async def _warn_of_wallets(request: ResolvePayoutsRequest, selection: Selection,
             f"{money(sum(minor for minor, _ in losses))} is recorded as a LOSS. Do not repeat the discarded"
             " top-ups of these wallets afterwards, because their owners have received that money."
         )
-        warnings += limit([f"{account} lacks {money(minor)} of its payout." for minor, account in losses])
+        warnings += limit([f"The wallet of {account} lacks {money(minor)}." for minor, account in losses])
     closed = sum(bool(it.withdrawal_id) and it.account not in balances for it in doubts)
     if closed and resolution in (PayoutResolution.PUT_BACK, PayoutResolution.BANK_DID_NOT_PAY):
         warnings.append(
