@@ -2,20 +2,27 @@
 
 Most requests of a new visitor are for static files, and Starlette's `StaticFiles` visits a thread four times for
 each of them. Because of the hash, a returning visitor requests no file until an upgrade has changed it.
+
+Only these files are compressed. The size of a compressed page could reveal its secrets (the BREACH attack).
 """
 
+import gzip
 import hashlib
+import re
 from collections.abc import Mapping, Sequence
+from functools import cache
 from importlib.resources import files
 from pathlib import Path
 from typing import NamedTuple
 
+from starlette.datastructures import Headers
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from nodes.presentation.html import STATIC_FOLDER
 
 _MEDIA_TYPES = {".css": "text/css", ".js": "text/javascript", ".png": "image/png", ".svg": "image/svg+xml"}
+_ACCEPTS_GZIP = re.compile(r"(^|,)\s*gzip\s*(,|$|;\s*q=(1|0\.0*[1-9]))", re.IGNORECASE)
 
 
 class StaticFile(NamedTuple):
@@ -44,11 +51,19 @@ def with_static_files(app: ASGIApp, by_path: Mapping[str, StaticFile]) -> ASGIAp
         if scope["method"] in ("GET", "HEAD") and (file := by_path.get(scope["path"])):
             # During an upgrade, a page can ask for another version, and must not keep this one under that URL.
             scope.setdefault("state", {})["is_immutable"] = scope["query_string"] == file.query.encode()
-            await Response(file.body, media_type=file.media_type)(scope, receive, send)
+            body, headers = file.body, {"Vary": "Accept-Encoding"}
+            if _ACCEPTS_GZIP.search(Headers(scope=scope).get("accept-encoding", "")):
+                body, headers["Content-Encoding"] = _compress(body), "gzip"
+            await Response(body, headers=headers, media_type=file.media_type)(scope, receive, send)
         else:
             await app(scope, receive, send)
 
     return serve
+
+
+@cache
+def _compress(body: bytes) -> bytes:
+    return gzip.compress(body, mtime=0)
 
 
 def _read(path: Path) -> StaticFile:

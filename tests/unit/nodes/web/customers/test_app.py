@@ -26,3 +26,12 @@ async def test_the_package_serves_every_static_file_that_its_pages_load():
     transport = httpx.ASGITransport(create_app(None, None, [CUSTOMER_SCREENS]))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
         assert [path for path in paths if not (await client.get(path)).is_success] == []
+
+
+async def test_a_script_is_compressed_only_for_a_client_that_accepts_gzip():
+    transport = httpx.ASGITransport(create_app(None, None, [CUSTOMER_SCREENS]))
+    expected = {"br, gzip": "gzip", "gzip;q=0.5": "gzip", "gzip;q=0": None, "identity": None, "": None}
+    async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
+        found = {it: await client.get("/static/console.js", headers={"Accept-Encoding": it}) for it in expected}
+    assert {it: response.headers.get("content-encoding") for it, response in found.items()} == expected
+    assert len({(response.content, response.headers["vary"]) for response in found.values()}) == 1
