@@ -50,6 +50,7 @@ class ConsoleOptions(WebOptions):
     imprint_url: str
     privacy_url: str
     supervisor_logs: Path | None
+    has_mail: bool
     demo: bool
     demo_users: tuple[DemoUser, ...]
     staff_url: str
@@ -131,6 +132,7 @@ _page_options = combine_options(
     click.option(
         "--operator-name", default="Payments", show_default=True, help="The name that appears on every page."
     ),
+    click.option("--has-mail", is_flag=True, help="Offer members a link by mail, which the gateway sends."),
     click.option("--help-url", default="", metavar="URL", help="A link to help, which appears on every page."),
     click.option("--imprint-url", default="", metavar="URL", help="A link to the operator's imprint."),
     click.option("--privacy-url", default="", metavar="URL", help="A link to the operator's privacy notice."),

@@ -53,6 +53,8 @@ def check_settings(document: YamlDocument, config: ClusterConfig) -> None:
     """Report the conflicts that can be found only once the whole file has passed the schema."""
     if config.banks and set(config.banks) <= set(config.retired_banks):
         document.report(("retired_banks",), "lists every bank, but a cluster needs at least one")
+    if config.mail and not config.console:
+        document.report(("mail",), "needs a console at which members open their links: add `console: {}`")
     if config.require_staff_passkeys and not config.passkey_hosts:
         advice = "give `console` an address or a public_url with a host name, such as localhost"
         document.report(("require_staff_passkeys",), f"needs a console at which passkeys work: {advice}")

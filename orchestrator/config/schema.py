@@ -27,6 +27,7 @@ from nodes.core.users.providers import (
     is_issuer,
     is_scope,
 )
+from nodes.security.mail_server import PER_MINUTE_DEFAULT, parse_sender
 from nodes.security.outgoing_proxy import parse_proxy_url
 from orchestrator.config.field_types import (
     LOOPBACK_HOST,
@@ -742,6 +743,31 @@ class AlertsConfig(Section):
     """
 
 
+class MailConfig(Section):
+    """The mail server through which the gateway sends activation links to ordinary members."""
+
+    server: Address
+    """The SMTP server, such as `smtp.example.org:587`. It must offer STARTTLS, or TLS on port 465, with a
+    certificate for this host name. This key is required.
+    """
+    sender: Annotated[str, AfterValidator(parse_sender)]
+    """The address that the mail comes from, such as `pay@example.org`. This key is required."""
+    username: Annotated[str, require(str.isprintable, "must be one line")] = ""
+    """The user name with which the gateway logs in at the mail server. The default is `sender`."""
+    password_file: Annotated[Path, BeforeValidator(validate_path)] = Path("mail.secret")
+    """The path of a private file whose only line is the password. An edit of that file needs no restart. A
+    relative path starts from the directory of cluster.yaml. The default is `mail.secret`.
+    """
+    ca_file: Annotated[Path | None, BeforeValidator(validate_path)] = None
+    """The path of a PEM file with the CA certificates that verify the mail server. By default, the host's CAs
+    verify it.
+    """
+    language: str = "en"
+    """The language of mail to members whose own language is not known, such as `de`. The default is `en`."""
+    per_minute: Annotated[int, BeforeValidator(parse_count)] = PER_MINUTE_DEFAULT
+    """The maximum number of mails that the gateway sends in a minute. The default is `30`."""
+
+
 class RestartConfig(Section):
     """How the supervisor, the background process that `cluster up` starts, restarts a node that has exited."""
 
@@ -915,6 +941,11 @@ class ClusterSettings(Section):
     alerts: AlertsConfig | None = None
     """The settings of the alerts. Write `alerts: {}` to use the default settings. A change takes effect when the
     cluster restarts. An export ignores this section. If you omit it, the supervisor sends no alerts.
+    """
+    mail: MailConfig | None = None
+    """The mail server through which ordinary members receive their invitations, and new links on request. It
+    makes each member's email address a credential, and needs a `console`. A change takes effect when the cluster
+    restarts. If you omit this section, the gateway sends no mail, and operators hand out all links.
     """
     unchecked_urls: tuple[Annotated[str, AfterValidator(parse_public_url)], ...] = ()
     """The public URLs that the supervisor does not fetch, such as `[https://staff.example.org]`. List a URL only

@@ -13,6 +13,7 @@ from nodes.common.errors import CommandError
 from nodes.common.location import Location, LogLocation, PostgresLocation
 from nodes.core.process_names import API, CONSOLE, CUSTOMER_CONSOLE, GATEWAY, POSTGRES
 from nodes.core.users.providers import STAFF
+from nodes.security.mail_server import MailSettings
 from nodes.security.outgoing_proxy import Proxy
 from orchestrator.config import offsite_address
 from orchestrator.config.field_types import LOOPBACK_HOST, SUPERVISED
@@ -116,6 +117,21 @@ class ClusterConfig(ClusterSettings):
         """The path of the file with the outgoing proxy's credentials, or None if no such file is configured."""
         path = self.outgoing_proxy.credentials_file if self.outgoing_proxy else None
         return self.folder.root / path if path else None
+
+    @property
+    def mail_settings(self) -> MailSettings | None:
+        """The section `mail` as the gateway receives it, with absolute paths, or None if there is none."""
+        if self.mail is None:
+            return None
+        files = {name: self.folder.root / path for name, path in self.mail if isinstance(path, Path)}
+        return MailSettings(**dict(self.mail) | files, sender_name=self.operator_name)
+
+    @property
+    def mail_files(self) -> dict[str, Path]:
+        """The files that only the gateway needs in order to send mail, by their names in an export."""
+        mail = self.mail_settings
+        files = {"mail-password": mail.password_file, "mail-ca.crt": mail.ca_file} if mail else {}
+        return {name: path for name, path in files.items() if path}
 
     def load_proxy(self) -> Proxy | None:
         """Return the outgoing proxy, if there is one. Raises `ConfigError` if its credentials are unusable."""

@@ -182,7 +182,7 @@ def describe_process(config: ClusterConfig, member: Member, subfolder: str = "")
             folder.commit_log_key,
             *filter(Path.exists, [retired_keys_path(folder.token_key)]),
         ]
-    sources = {path.name: path for path in own}
+    sources = {path.name: path for path in own} | (config.mail_files if node == GATEWAY else {})
     if node in (GATEWAY, API) and config.proxy_credentials:
         sources["proxy-credentials"] = config.proxy_credentials
     if node in config.stores and isinstance(database := config.database(node), PostgresLocation):

@@ -130,7 +130,7 @@ def is_saved(name: Path) -> bool:
 
 def list_credential_files(config: ClusterConfig) -> list[Path]:
     """Return the absolute paths of the passwords, secrets and TLS files that cluster.yaml refers to."""
-    paths = [config.proxy_credentials, config.alert_urls_file]
+    paths = [config.proxy_credentials, config.alert_urls_file, *config.mail_files.values()]
     for store in config.stores.values():
         parameters = parse_qsl(store.database.partition("?")[2])
         paths += [Path(value) for name, value in parameters if name in URL_FILE_PARAMETERS and value != "system"]

@@ -4,7 +4,7 @@ Nodes are configured through command-line options, and this is the only module t
 """
 
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, unquote
@@ -189,6 +189,8 @@ def node_command(config: ClusterConfig, folder: ClusterFolder, member: Member) -
         flags |= {name: True for name, is_on in switches.items() if is_on}
         if config.console and (cluster_id := config.folder.read_cluster_id()):  # Passkeys carry it.
             flags["cluster_id"] = cluster_id
+        if mail := config.mail_settings:
+            flags |= {f"mail_{name}": value for name, value in asdict(mail).items() if value}
         limits_minor = config.default_limits.to_minor(config.currency)
         flags |= {f"default_{name}": minor for name, minor in limits_minor.items()}
         origins = config.console.origins if config.console else []
@@ -329,6 +331,7 @@ def _console_command(config: ClusterConfig, member: Member, flags: dict[str, obj
         **config.operator.model_dump(exclude={"name"}),
         "supervisor_logs": is_local and serves_staff and config.folder.logs,
         "demo": is_demo,
+        "has_mail": config.mail is not None,
     }
     options = [word for bank in config.banks for word in ("--bank", bank)]
     exported_api = [process.config.address for process in config.web_members if process.node == API]

@@ -302,6 +302,8 @@ def restrict_access(config: ClusterConfig) -> Iterator[str]:
         yield from _clear_mode_bits(config.users, stat.S_IROTH | stat.S_IWOTH, "readable")
     if config.alert_urls_file and config.alert_urls_file.exists():
         yield from _clear_mode_bits(config.alert_urls_file, stat.S_IROTH | stat.S_IWOTH, "readable")
+    if (mail := config.mail_settings) and mail.password_file.exists():
+        yield from _clear_mode_bits(mail.password_file, stat.S_IROTH | stat.S_IWOTH, "readable")
     for ledger in filter(None, (config.banks[name].ledger for name in config.local_banks)):
         for path in (folder.root / each for each in (ledger.options_file, ledger.key) if each):
             if path.exists():
