@@ -318,6 +318,7 @@ class _RemoteReader:
         passwords = {user: each for page in state for user, each in page.passwords.items()}
         names = {row.user: row for page in state for row in page.display_names}
         endpoints = {row.id: row for page in state for row in page.webhook_endpoints}
+        mails = {row.id: row for page in state for row in page.mails}
         truncations = [row for page in state for row in page.truncations]
         return GatewayRecords(
             epoch=epoch,
@@ -329,7 +330,13 @@ class _RemoteReader:
             ),
             recoveries=recoveries,
             registry=RegistryRecords(
-                changes, list(users), passwords, [*names.values()], [*endpoints.values()], truncations
+                changes,
+                list(users),
+                passwords,
+                [*names.values()],
+                [*endpoints.values()],
+                truncations,
+                [*mails.values()],
             ),
             windows=windows,
             files=[each for page in state for each in page.files],

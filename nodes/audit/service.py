@@ -30,6 +30,7 @@ from nodes.core.ledger import Account, Hold
 from nodes.core.models import Contradiction, Decision, Record
 from nodes.core.settlement import Window
 from nodes.core.users.display_names import DisplayName
+from nodes.core.users.mail import Mail
 from nodes.core.users.registry import RegistryChange, StoredPassword, UserRow
 from nodes.core.users.webhooks import Endpoint, Truncation
 from nodes.core.validation import EPOCH_MAX
@@ -84,6 +85,7 @@ class StatePage(Record, frozen=True):
     payouts: Sequence[Payout] = ()
     payout_runs: Sequence[PayoutRun] = ()
     payout_destinations: Sequence[PayoutDestination] = ()
+    mails: Sequence[Mail] = ()
 
 
 class SnapshotExpired(Exception):
@@ -208,6 +210,7 @@ class GatewayAuditService(_AuditService[GatewayStore]):
                 payouts=payouts,
                 payout_runs=runs,
                 payout_destinations=destinations,
+                mails=await store.tables.mail.read_rows(start, RECORDS_PAGE) if request.include_passwords else [],
             )
 
         if request.include_passwords:

@@ -36,6 +36,7 @@ from nodes.core.process_names import GATEWAY
 from nodes.core.roles import Role
 from nodes.core.settlement import Debt
 from nodes.core.users.display_names import DisplayName
+from nodes.core.users.mail import Mail
 from nodes.core.users.registry import (
     DeclaredUser,
     RegistryChange,
@@ -73,7 +74,7 @@ from nodes.storage.gateway_tables import (
 from nodes.storage.interface import Database, GatewayStore
 from nodes.storage.payout_tables import PAYOUT, PAYOUT_DESTINATION, PAYOUT_RUN
 from nodes.storage.registry_change import store_registry_change
-from nodes.storage.registry_tables import DISPLAY_NAME, PasswordRow, RegistryWrites
+from nodes.storage.registry_tables import DISPLAY_NAME, MAIL, PasswordRow, RegistryWrites
 
 END_OF_BACKUP = -1
 """The target of a step back to the last record of the newest backup, in place of a time."""
@@ -425,6 +426,13 @@ async def _take_names_back(back: _Histories, table: str) -> None:
     await _copy_user_rows(back, table, erase_later)
 
 
+async def _take_mails_back(back: _Histories, table: str) -> None:
+    def if_earlier(row: Mail, _: User) -> Mail | None:
+        return row if row.queued_at_us <= back.at_us else None
+
+    await _copy_user_rows(back, table, if_earlier)
+
+
 async def _take_endpoints_back(back: _Histories, table: str) -> None:
     saved = {endpoint.id: endpoint for endpoint in await back.store.tables.endpoints.read_rows()}
     await _copy_user_rows(
@@ -521,6 +529,7 @@ TABLE_RULES: Mapping[str, Source | Callable[[_Histories, str], Awaitable[None]]]
     "password": _take_passwords_back,
     "registered_file": _take_files_back,
     DISPLAY_NAME: _take_names_back,
+    MAIL: _take_mails_back,
     WEBHOOK_ENDPOINT: _take_endpoints_back,
     **dict.fromkeys((REAL_ACCOUNT, CORRECTION), _keep_if_saved_in_time),
     BANK_TRANSFER: _take_transfers_back,
@@ -539,7 +548,7 @@ def _erase_later_contact(row: DisplayName, at_us: int, result: StepBack) -> Disp
         return row
     result.note(Repair.CONTACT, row.user)
     # An import may set the contact again, unless somebody erased it on purpose.
-    return replace(row, contact="", contact_set_at_us=0) if row.contact else row
+    return replace(row, contact="", contact_set_at_us=0, indexed_address="") if row.contact else row
 
 
 def _erase_later_name(row: DisplayName, at_us: int, result: StepBack) -> DisplayName | None:

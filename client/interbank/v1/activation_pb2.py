@@ -27,7 +27,7 @@ from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 from interbank.v1 import payment_pb2 as interbank_dot_v1_dot_payment__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dinterbank/v1/activation.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x1ainterbank/v1/payment.proto\"i\n\x0e\x41\x63tivationLink\x12\x13\n\x05token\x18\x01 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x12\n\x04\x63ode\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\x12.\n\nexpires_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"Q\n\x16\x43heckActivationRequest\x12\x13\n\x05token\x18\x01 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x12\n\x04\x63ode\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x0e\n\x06origin\x18\x03 \x01(\t\"\xc6\x01\n\x17\x43heckActivationResponse\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x18\n\x10requires_passkey\x18\x02 \x01(\x08\x12\x1d\n\x0fpasskey_options\x18\x03 \x01(\tB\x04\xb0\xbb\x18\x01\x12 \n\x04role\x18\x04 \x01(\x0e\x32\x12.interbank.v1.Role\x12\x14\n\x0chas_provider\x18\x05 \x01(\x08\x12\x1a\n\x0c\x64isplay_name\x18\x06 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x10\n\x08is_reset\x18\x07 \x01(\x08\"\x9b\x01\n\x0f\x41\x63tivateRequest\x12\x13\n\x05token\x18\x01 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x12\n\x04\x63ode\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x1a\n\x0cnew_password\x18\x03 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x18\n\ncredential\x18\x04 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x12\n\x04name\x18\x05 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x15\n\rstart_session\x18\x06 \x01(\x08\"n\n\x10\x41\x63tivateResponse\x12\x0c\n\x04user\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.interbank.v1.Role\x12*\n\x05login\x18\x03 \x01(\x0b\x32\x1b.interbank.v1.LoginResponse2\xd1\x01\n\x11\x41\x63tivationService\x12i\n\x0f\x43heckActivation\x12$.interbank.v1.CheckActivationRequest\x1a%.interbank.v1.CheckActivationResponse\"\t\x90\x02\x01\xaa\xbb\x18\x02\x1a\x00\x12Q\n\x08\x41\x63tivate\x12\x1d.interbank.v1.ActivateRequest\x1a\x1e.interbank.v1.ActivateResponse\"\x06\xaa\xbb\x18\x02\x1a\x00\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dinterbank/v1/activation.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x1ainterbank/v1/payment.proto\"E\n\x12RequestLinkRequest\x12\x1d\n\x0f\x61\x64\x64ress_or_name\x18\x01 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x10\n\x08language\x18\x02 \x01(\t\"\x15\n\x13RequestLinkResponse\"|\n\x0e\x41\x63tivationLink\x12\x13\n\x05token\x18\x01 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x12\n\x04\x63ode\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\x12.\n\nexpires_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\tis_mailed\x18\x04 \x01(\x08\"Q\n\x16\x43heckActivationRequest\x12\x13\n\x05token\x18\x01 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x12\n\x04\x63ode\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x0e\n\x06origin\x18\x03 \x01(\t\"\xdd\x01\n\x17\x43heckActivationResponse\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x18\n\x10requires_passkey\x18\x02 \x01(\x08\x12\x1d\n\x0fpasskey_options\x18\x03 \x01(\tB\x04\xb0\xbb\x18\x01\x12 \n\x04role\x18\x04 \x01(\x0e\x32\x12.interbank.v1.Role\x12\x14\n\x0chas_provider\x18\x05 \x01(\x08\x12\x1a\n\x0c\x64isplay_name\x18\x06 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x10\n\x08is_reset\x18\x07 \x01(\x08\x12\x15\n\rholds_payouts\x18\x08 \x01(\x08\"\xad\x01\n\x0f\x41\x63tivateRequest\x12\x13\n\x05token\x18\x01 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x12\n\x04\x63ode\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x1a\n\x0cnew_password\x18\x03 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x18\n\ncredential\x18\x04 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x12\n\x04name\x18\x05 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x15\n\rstart_session\x18\x06 \x01(\x08\x12\x10\n\x08language\x18\x07 \x01(\t\"n\n\x10\x41\x63tivateResponse\x12\x0c\n\x04user\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.interbank.v1.Role\x12*\n\x05login\x18\x03 \x01(\x0b\x32\x1b.interbank.v1.LoginResponse2\xad\x02\n\x11\x41\x63tivationService\x12i\n\x0f\x43heckActivation\x12$.interbank.v1.CheckActivationRequest\x1a%.interbank.v1.CheckActivationResponse\"\t\x90\x02\x01\xaa\xbb\x18\x02\x1a\x00\x12Q\n\x08\x41\x63tivate\x12\x1d.interbank.v1.ActivateRequest\x1a\x1e.interbank.v1.ActivateResponse\"\x06\xaa\xbb\x18\x02\x1a\x00\x12Z\n\x0bRequestLink\x12 .interbank.v1.RequestLinkRequest\x1a!.interbank.v1.RequestLinkResponse\"\x06\xaa\xbb\x18\x02\x1a\x00\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,6 +35,8 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'interbank.v1.activation_pb2
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\014interbank.v1Z\030interbank/v1;interbankv1'
+  _globals['_REQUESTLINKREQUEST'].fields_by_name['address_or_name']._loaded_options = None
+  _globals['_REQUESTLINKREQUEST'].fields_by_name['address_or_name']._serialized_options = b'\260\273\030\001'
   _globals['_ACTIVATIONLINK'].fields_by_name['token']._loaded_options = None
   _globals['_ACTIVATIONLINK'].fields_by_name['token']._serialized_options = b'\260\273\030\001'
   _globals['_ACTIVATIONLINK'].fields_by_name['code']._loaded_options = None
@@ -61,16 +63,22 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ACTIVATIONSERVICE'].methods_by_name['CheckActivation']._serialized_options = b'\220\002\001\252\273\030\002\032\000'
   _globals['_ACTIVATIONSERVICE'].methods_by_name['Activate']._loaded_options = None
   _globals['_ACTIVATIONSERVICE'].methods_by_name['Activate']._serialized_options = b'\252\273\030\002\032\000'
-  _globals['_ACTIVATIONLINK']._serialized_start=135
-  _globals['_ACTIVATIONLINK']._serialized_end=240
-  _globals['_CHECKACTIVATIONREQUEST']._serialized_start=242
-  _globals['_CHECKACTIVATIONREQUEST']._serialized_end=323
-  _globals['_CHECKACTIVATIONRESPONSE']._serialized_start=326
-  _globals['_CHECKACTIVATIONRESPONSE']._serialized_end=524
-  _globals['_ACTIVATEREQUEST']._serialized_start=527
-  _globals['_ACTIVATEREQUEST']._serialized_end=682
-  _globals['_ACTIVATERESPONSE']._serialized_start=684
-  _globals['_ACTIVATERESPONSE']._serialized_end=794
-  _globals['_ACTIVATIONSERVICE']._serialized_start=797
-  _globals['_ACTIVATIONSERVICE']._serialized_end=1006
+  _globals['_ACTIVATIONSERVICE'].methods_by_name['RequestLink']._loaded_options = None
+  _globals['_ACTIVATIONSERVICE'].methods_by_name['RequestLink']._serialized_options = b'\252\273\030\002\032\000'
+  _globals['_REQUESTLINKREQUEST']._serialized_start=135
+  _globals['_REQUESTLINKREQUEST']._serialized_end=204
+  _globals['_REQUESTLINKRESPONSE']._serialized_start=206
+  _globals['_REQUESTLINKRESPONSE']._serialized_end=227
+  _globals['_ACTIVATIONLINK']._serialized_start=229
+  _globals['_ACTIVATIONLINK']._serialized_end=353
+  _globals['_CHECKACTIVATIONREQUEST']._serialized_start=355
+  _globals['_CHECKACTIVATIONREQUEST']._serialized_end=436
+  _globals['_CHECKACTIVATIONRESPONSE']._serialized_start=439
+  _globals['_CHECKACTIVATIONRESPONSE']._serialized_end=660
+  _globals['_ACTIVATEREQUEST']._serialized_start=663
+  _globals['_ACTIVATEREQUEST']._serialized_end=836
+  _globals['_ACTIVATERESPONSE']._serialized_start=838
+  _globals['_ACTIVATERESPONSE']._serialized_end=948
+  _globals['_ACTIVATIONSERVICE']._serialized_start=951
+  _globals['_ACTIVATIONSERVICE']._serialized_end=1252
 # @@protoc_insertion_point(module_scope)

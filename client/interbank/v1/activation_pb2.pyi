@@ -20,6 +20,40 @@ else:
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
 
 @typing.final
+class RequestLinkRequest(google.protobuf.message.Message):
+    """The request message of `RequestLink`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ADDRESS_OR_NAME_FIELD_NUMBER: builtins.int
+    LANGUAGE_FIELD_NUMBER: builtins.int
+    address_or_name: builtins.str
+    """The member's email address or user name. Case is ignored."""
+    language: builtins.str
+    """The language of the page, as a tag such as `de`, in which the mail is written. Optional."""
+    def __init__(
+        self,
+        *,
+        address_or_name: builtins.str = ...,
+        language: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address_or_name", b"address_or_name", "language", b"language"]) -> None: ...
+
+Global___RequestLinkRequest: typing_extensions.TypeAlias = RequestLinkRequest
+
+@typing.final
+class RequestLinkResponse(google.protobuf.message.Message):
+    """The response message of `RequestLink`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+Global___RequestLinkResponse: typing_extensions.TypeAlias = RequestLinkResponse
+
+@typing.final
 class ActivationLink(google.protobuf.message.Message):
     """The secrets of a new activation link. The gateway stores only a hash of them, and cannot return them again."""
 
@@ -28,11 +62,16 @@ class ActivationLink(google.protobuf.message.Message):
     TOKEN_FIELD_NUMBER: builtins.int
     CODE_FIELD_NUMBER: builtins.int
     EXPIRES_AT_FIELD_NUMBER: builtins.int
+    IS_MAILED_FIELD_NUMBER: builtins.int
     token: builtins.str
     """The secret part of the link's URL."""
     code: builtins.str
     """The activation code that the user must enter, such as `7KQ2M-X9D4T`. It is empty unless a second operator
     approved the link.
+    """
+    is_mailed: builtins.bool
+    """True if the gateway mails the link to the user, as it does for an ordinary member with an email address if the
+    cluster has a mail server. There is then no token and no code.
     """
     @property
     def expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
@@ -44,9 +83,10 @@ class ActivationLink(google.protobuf.message.Message):
         token: builtins.str = ...,
         code: builtins.str = ...,
         expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        is_mailed: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["expires_at", b"expires_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["code", b"code", "expires_at", b"expires_at", "token", b"token"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["code", b"code", "expires_at", b"expires_at", "is_mailed", b"is_mailed", "token", b"token"]) -> None: ...
 
 Global___ActivationLink: typing_extensions.TypeAlias = ActivationLink
 
@@ -91,6 +131,7 @@ class CheckActivationResponse(google.protobuf.message.Message):
     HAS_PROVIDER_FIELD_NUMBER: builtins.int
     DISPLAY_NAME_FIELD_NUMBER: builtins.int
     IS_RESET_FIELD_NUMBER: builtins.int
+    HOLDS_PAYOUTS_FIELD_NUMBER: builtins.int
     user: builtins.str
     """The name of the user whose credentials the link sets."""
     requires_passkey: builtins.bool
@@ -111,6 +152,8 @@ class CheckActivationResponse(google.protobuf.message.Message):
     """The user's display name, or else the user's merchant name. It is empty if the user has neither."""
     is_reset: builtins.bool
     """True if the user has, or has had, a way to log in, so that using the link may revoke something."""
+    holds_payouts: builtins.bool
+    """True if using the link holds the user's payouts for seven days, because it was mailed for an existing account."""
     def __init__(
         self,
         *,
@@ -121,8 +164,9 @@ class CheckActivationResponse(google.protobuf.message.Message):
         has_provider: builtins.bool = ...,
         display_name: builtins.str = ...,
         is_reset: builtins.bool = ...,
+        holds_payouts: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["display_name", b"display_name", "has_provider", b"has_provider", "is_reset", b"is_reset", "passkey_options", b"passkey_options", "requires_passkey", b"requires_passkey", "role", b"role", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["display_name", b"display_name", "has_provider", b"has_provider", "holds_payouts", b"holds_payouts", "is_reset", b"is_reset", "passkey_options", b"passkey_options", "requires_passkey", b"requires_passkey", "role", b"role", "user", b"user"]) -> None: ...
 
 Global___CheckActivationResponse: typing_extensions.TypeAlias = CheckActivationResponse
 
@@ -138,6 +182,7 @@ class ActivateRequest(google.protobuf.message.Message):
     CREDENTIAL_FIELD_NUMBER: builtins.int
     NAME_FIELD_NUMBER: builtins.int
     START_SESSION_FIELD_NUMBER: builtins.int
+    LANGUAGE_FIELD_NUMBER: builtins.int
     token: builtins.str
     """The token from the activation link. Required."""
     code: builtins.str
@@ -154,6 +199,8 @@ class ActivateRequest(google.protobuf.message.Message):
     """If true, the call also logs a customer in. It never logs in a member of staff, or a user who logs in through
     an OpenID Connect provider.
     """
+    language: builtins.str
+    """The language of the page, as a tag such as `de`, in which the user's later mails are written. Optional."""
     def __init__(
         self,
         *,
@@ -163,8 +210,9 @@ class ActivateRequest(google.protobuf.message.Message):
         credential: builtins.str = ...,
         name: builtins.str = ...,
         start_session: builtins.bool = ...,
+        language: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["code", b"code", "credential", b"credential", "name", b"name", "new_password", b"new_password", "start_session", b"start_session", "token", b"token"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["code", b"code", "credential", b"credential", "language", b"language", "name", b"name", "new_password", b"new_password", "start_session", b"start_session", "token", b"token"]) -> None: ...
 
 Global___ActivateRequest: typing_extensions.TypeAlias = ActivateRequest
 

@@ -29,8 +29,9 @@ class ActivationServiceStub(object):
     """Lets the holder of an activation link set a user's credentials. The gateway serves it to the web console, and no
     session is needed. Operators create links with `AdminService.AddUser` and `AdminService.ChangeUser`.
 
-    Both calls fail with the same `NOT_FOUND` error if the link is malformed, unknown, used, voided or expired, or if
-    the code is wrong. After too many wrong codes for one link, the error is `RESOURCE_EXHAUSTED`.
+    `CheckActivation` and `Activate` fail with the same `NOT_FOUND` error if the link is malformed, unknown, used,
+    voided or expired, or if the code is wrong. After too many wrong codes for one link, the error is
+    `RESOURCE_EXHAUSTED`.
     """
 
     def __init__(self, channel):
@@ -49,14 +50,20 @@ class ActivationServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_activation__pb2.ActivateRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_activation__pb2.ActivateResponse.FromString,
                 _registered_method=True)
+        self.RequestLink = channel.unary_unary(
+                '/interbank.v1.ActivationService/RequestLink',
+                request_serializer=interbank_dot_v1_dot_activation__pb2.RequestLinkRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_activation__pb2.RequestLinkResponse.FromString,
+                _registered_method=True)
 
 
 class ActivationServiceServicer(object):
     """Lets the holder of an activation link set a user's credentials. The gateway serves it to the web console, and no
     session is needed. Operators create links with `AdminService.AddUser` and `AdminService.ChangeUser`.
 
-    Both calls fail with the same `NOT_FOUND` error if the link is malformed, unknown, used, voided or expired, or if
-    the code is wrong. After too many wrong codes for one link, the error is `RESOURCE_EXHAUSTED`.
+    `CheckActivation` and `Activate` fail with the same `NOT_FOUND` error if the link is malformed, unknown, used,
+    voided or expired, or if the code is wrong. After too many wrong codes for one link, the error is
+    `RESOURCE_EXHAUSTED`.
     """
 
     def CheckActivation(self, request, context):
@@ -81,6 +88,18 @@ class ActivationServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RequestLink(self, request, context):
+        """Asks the gateway to mail a link, which lasts an hour, to the address on record of an ordinary member. The
+        response is the same whether or not such a member exists. The call voids no other link, and the member's
+        credentials remain valid until the link is used.
+
+        It fails with `FAILED_PRECONDITION` if the cluster has no mail server, and with `RESOURCE_EXHAUSTED` after too
+        many requests from one source, or from all sources together.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ActivationServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -94,6 +113,11 @@ def add_ActivationServiceServicer_to_server(servicer, server):
                     request_deserializer=interbank_dot_v1_dot_activation__pb2.ActivateRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_activation__pb2.ActivateResponse.SerializeToString,
             ),
+            'RequestLink': grpc.unary_unary_rpc_method_handler(
+                    servicer.RequestLink,
+                    request_deserializer=interbank_dot_v1_dot_activation__pb2.RequestLinkRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_activation__pb2.RequestLinkResponse.SerializeToString,
+            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'interbank.v1.ActivationService', rpc_method_handlers)
@@ -106,8 +130,9 @@ class ActivationService(object):
     """Lets the holder of an activation link set a user's credentials. The gateway serves it to the web console, and no
     session is needed. Operators create links with `AdminService.AddUser` and `AdminService.ChangeUser`.
 
-    Both calls fail with the same `NOT_FOUND` error if the link is malformed, unknown, used, voided or expired, or if
-    the code is wrong. After too many wrong codes for one link, the error is `RESOURCE_EXHAUSTED`.
+    `CheckActivation` and `Activate` fail with the same `NOT_FOUND` error if the link is malformed, unknown, used,
+    voided or expired, or if the code is wrong. After too many wrong codes for one link, the error is
+    `RESOURCE_EXHAUSTED`.
     """
 
     @staticmethod
@@ -154,6 +179,33 @@ class ActivationService(object):
             '/interbank.v1.ActivationService/Activate',
             interbank_dot_v1_dot_activation__pb2.ActivateRequest.SerializeToString,
             interbank_dot_v1_dot_activation__pb2.ActivateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RequestLink(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.ActivationService/RequestLink',
+            interbank_dot_v1_dot_activation__pb2.RequestLinkRequest.SerializeToString,
+            interbank_dot_v1_dot_activation__pb2.RequestLinkResponse.FromString,
             options,
             channel_credentials,
             insecure,

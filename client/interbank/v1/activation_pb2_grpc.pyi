@@ -57,12 +57,29 @@ _ActivationServiceActivateType = typing_extensions.TypeVar(
     ],
 )
 
-class ActivationServiceStub(typing.Generic[_ActivationServiceCheckActivationType, _ActivationServiceActivateType]):
+_ActivationServiceRequestLinkType = typing_extensions.TypeVar(
+    '_ActivationServiceRequestLinkType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.activation_pb2.RequestLinkRequest,
+        interbank.v1.activation_pb2.RequestLinkResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.activation_pb2.RequestLinkRequest,
+        interbank.v1.activation_pb2.RequestLinkResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.activation_pb2.RequestLinkRequest,
+        interbank.v1.activation_pb2.RequestLinkResponse,
+    ],
+)
+
+class ActivationServiceStub(typing.Generic[_ActivationServiceCheckActivationType, _ActivationServiceActivateType, _ActivationServiceRequestLinkType]):
     """Lets the holder of an activation link set a user's credentials. The gateway serves it to the web console, and no
     session is needed. Operators create links with `AdminService.AddUser` and `AdminService.ChangeUser`.
 
-    Both calls fail with the same `NOT_FOUND` error if the link is malformed, unknown, used, voided or expired, or if
-    the code is wrong. After too many wrong codes for one link, the error is `RESOURCE_EXHAUSTED`.
+    `CheckActivation` and `Activate` fail with the same `NOT_FOUND` error if the link is malformed, unknown, used,
+    voided or expired, or if the code is wrong. After too many wrong codes for one link, the error is
+    `RESOURCE_EXHAUSTED`.
     """
 
     @typing.overload
@@ -75,6 +92,10 @@ class ActivationServiceStub(typing.Generic[_ActivationServiceCheckActivationType
             interbank.v1.activation_pb2.ActivateRequest,
             interbank.v1.activation_pb2.ActivateResponse,
         ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.activation_pb2.RequestLinkRequest,
+            interbank.v1.activation_pb2.RequestLinkResponse,
+        ],
     ], channel: grpc.Channel) -> None: ...
 
     @typing.overload
@@ -86,6 +107,10 @@ class ActivationServiceStub(typing.Generic[_ActivationServiceCheckActivationType
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.activation_pb2.ActivateRequest,
             interbank.v1.activation_pb2.ActivateResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.activation_pb2.RequestLinkRequest,
+            interbank.v1.activation_pb2.RequestLinkResponse,
         ],
     ], channel: grpc.aio.Channel) -> None: ...
 
@@ -104,6 +129,15 @@ class ActivationServiceStub(typing.Generic[_ActivationServiceCheckActivationType
     - `PERMISSION_DENIED`: the passkey could not be verified.
     """
 
+    RequestLink: _ActivationServiceRequestLinkType
+    """Asks the gateway to mail a link, which lasts an hour, to the address on record of an ordinary member. The
+    response is the same whether or not such a member exists. The call voids no other link, and the member's
+    credentials remain valid until the link is used.
+
+    It fails with `FAILED_PRECONDITION` if the cluster has no mail server, and with `RESOURCE_EXHAUSTED` after too
+    many requests from one source, or from all sources together.
+    """
+
 ActivationServiceAsyncStub: typing_extensions.TypeAlias = ActivationServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.activation_pb2.CheckActivationRequest,
@@ -113,14 +147,19 @@ ActivationServiceAsyncStub: typing_extensions.TypeAlias = ActivationServiceStub[
         interbank.v1.activation_pb2.ActivateRequest,
         interbank.v1.activation_pb2.ActivateResponse,
     ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.activation_pb2.RequestLinkRequest,
+        interbank.v1.activation_pb2.RequestLinkResponse,
+    ],
 ]
 
 class ActivationServiceServicer(metaclass=abc.ABCMeta):
     """Lets the holder of an activation link set a user's credentials. The gateway serves it to the web console, and no
     session is needed. Operators create links with `AdminService.AddUser` and `AdminService.ChangeUser`.
 
-    Both calls fail with the same `NOT_FOUND` error if the link is malformed, unknown, used, voided or expired, or if
-    the code is wrong. After too many wrong codes for one link, the error is `RESOURCE_EXHAUSTED`.
+    `CheckActivation` and `Activate` fail with the same `NOT_FOUND` error if the link is malformed, unknown, used,
+    voided or expired, or if the code is wrong. After too many wrong codes for one link, the error is
+    `RESOURCE_EXHAUSTED`.
     """
 
     @abc.abstractmethod
@@ -146,6 +185,20 @@ class ActivationServiceServicer(metaclass=abc.ABCMeta):
         - `INVALID_ARGUMENT`: the password is too weak, or another field is invalid.
         - `FAILED_PRECONDITION`: the user must choose a passkey instead of a password.
         - `PERMISSION_DENIED`: the passkey could not be verified.
+        """
+
+    @abc.abstractmethod
+    def RequestLink(
+        self,
+        request: interbank.v1.activation_pb2.RequestLinkRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.activation_pb2.RequestLinkResponse, collections.abc.Awaitable[interbank.v1.activation_pb2.RequestLinkResponse]]:
+        """Asks the gateway to mail a link, which lasts an hour, to the address on record of an ordinary member. The
+        response is the same whether or not such a member exists. The call voids no other link, and the member's
+        credentials remain valid until the link is used.
+
+        It fails with `FAILED_PRECONDITION` if the cluster has no mail server, and with `RESOURCE_EXHAUSTED` after too
+        many requests from one source, or from all sources together.
         """
 
 def add_ActivationServiceServicer_to_server(servicer: ActivationServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -52,6 +52,46 @@ USER_TASK_KIND_OFFBOARD: UserTaskKind.ValueType  # 3
 """`OffboardUser`."""
 Global___UserTaskKind: typing_extensions.TypeAlias = UserTaskKind
 
+class _MailState:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _MailStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_MailState.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    MAIL_STATE_UNSPECIFIED: _MailState.ValueType  # 0
+    """Links are not mailed, because the cluster has no mail server, or the user is not an enabled, ordinary member
+    with an email address.
+    """
+    MAIL_STATE_QUALIFIES: _MailState.ValueType  # 1
+    """Links are mailed, and the user has no unused invitation."""
+    MAIL_STATE_QUEUED: _MailState.ValueType  # 2
+    """An invitation is waiting to be sent."""
+    MAIL_STATE_SENT: _MailState.ValueType  # 3
+    """The mail server has accepted an invitation, which the user has not used yet."""
+    MAIL_STATE_REJECTED: _MailState.ValueType  # 4
+    """The mail server has rejected the user's address."""
+    MAIL_STATE_TURNED_OFF: _MailState.ValueType  # 5
+    """`SecureUser` with `invite` has turned mailed links off. `ChangeUserRequest.restore_mail_links` restores them."""
+
+class MailState(_MailState, metaclass=_MailStateEnumTypeWrapper):
+    """Whether the gateway mails a user's activation links."""
+
+MAIL_STATE_UNSPECIFIED: MailState.ValueType  # 0
+"""Links are not mailed, because the cluster has no mail server, or the user is not an enabled, ordinary member
+with an email address.
+"""
+MAIL_STATE_QUALIFIES: MailState.ValueType  # 1
+"""Links are mailed, and the user has no unused invitation."""
+MAIL_STATE_QUEUED: MailState.ValueType  # 2
+"""An invitation is waiting to be sent."""
+MAIL_STATE_SENT: MailState.ValueType  # 3
+"""The mail server has accepted an invitation, which the user has not used yet."""
+MAIL_STATE_REJECTED: MailState.ValueType  # 4
+"""The mail server has rejected the user's address."""
+MAIL_STATE_TURNED_OFF: MailState.ValueType  # 5
+"""`SecureUser` with `invite` has turned mailed links off. `ChangeUserRequest.restore_mail_links` restores them."""
+Global___MailState: typing_extensions.TypeAlias = MailState
+
 class _ApplyMode:
     ValueType = typing.NewType("ValueType", builtins.int)
     V: typing_extensions.TypeAlias = ValueType
@@ -237,6 +277,10 @@ class User(google.protobuf.message.Message):
     CONTACT_FIELD_NUMBER: builtins.int
     IS_CONTACT_ERASED_FIELD_NUMBER: builtins.int
     OWED_MINOR_FIELD_NUMBER: builtins.int
+    MAIL_STATE_FIELD_NUMBER: builtins.int
+    MAIL_ADDRESS_FIELD_NUMBER: builtins.int
+    LANGUAGE_FIELD_NUMBER: builtins.int
+    PAYOUTS_HELD_UNTIL_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The user name, which is unique in the cluster."""
     role: interbank.v1.access_pb2.Role.ValueType
@@ -274,6 +318,12 @@ class User(google.protobuf.message.Message):
     """The sum of the user's payouts that are owed, in minor units. That is the money that `OffboardUser` has
     withdrawn, and that is neither in a payout run nor paid by hand. A cashier's float is not owed.
     """
+    mail_state: Global___MailState.ValueType
+    """Whether the user's activation links are mailed, and what became of the last invitation."""
+    mail_address: builtins.str
+    """The address in `contact` to which the user's activation links are mailed. It is empty if they are not mailed."""
+    language: builtins.str
+    """The language of the user's mails, as a tag such as `de`. If it is empty, the cluster's default applies."""
     @property
     def limits(self) -> Global___UserLimits:
         """The user's own limits on how much they may pay."""
@@ -308,6 +358,12 @@ class User(google.protobuf.message.Message):
     def passkeys(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.passkey_pb2.Passkey]:
         """The user's passkeys. A user who has a passkey has no password."""
 
+    @property
+    def payouts_held_until(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """The end of the seven days for which payouts are held after a mailed link has replaced the user's login. It is
+        not set if there is no such hold.
+        """
+
     def __init__(
         self,
         *,
@@ -332,9 +388,13 @@ class User(google.protobuf.message.Message):
         contact: builtins.str = ...,
         is_contact_erased: builtins.bool = ...,
         owed_minor: builtins.int = ...,
+        mail_state: Global___MailState.ValueType = ...,
+        mail_address: builtins.str = ...,
+        language: builtins.str = ...,
+        payouts_held_until: google.protobuf.timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["changed_at", b"changed_at", "default_limits", b"default_limits", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant", "task", b"task"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "contact", b"contact", "default_limits", b"default_limits", "display_name", b"display_name", "is_contact_erased", b"is_contact_erased", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant", "name", b"name", "needs_password", b"needs_password", "owed_minor", b"owed_minor", "passkeys", b"passkeys", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject", "task", b"task"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["changed_at", b"changed_at", "default_limits", b"default_limits", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant", "payouts_held_until", b"payouts_held_until", "task", b"task"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "contact", b"contact", "default_limits", b"default_limits", "display_name", b"display_name", "is_contact_erased", b"is_contact_erased", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "language", b"language", "limits", b"limits", "link_expires_at", b"link_expires_at", "mail_address", b"mail_address", "mail_state", b"mail_state", "merchant", b"merchant", "name", b"name", "needs_password", b"needs_password", "owed_minor", b"owed_minor", "passkeys", b"passkeys", "payouts_held_until", b"payouts_held_until", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject", "task", b"task"]) -> None: ...
 
 Global___User: typing_extensions.TypeAlias = User
 
@@ -875,6 +935,7 @@ class AddUserRequest(google.protobuf.message.Message):
     FLOAT_MINOR_FIELD_NUMBER: builtins.int
     DISPLAY_NAME_FIELD_NUMBER: builtins.int
     CONTACT_FIELD_NUMBER: builtins.int
+    LANGUAGE_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the new user. Required. It consists of 1 to 64 letters, digits, underscores, hyphens and single
     inner dots, starts with a letter or a digit, and is converted to lower case.
@@ -918,6 +979,8 @@ class AddUserRequest(google.protobuf.message.Message):
     """The person's email address or member number, by which staff tell namesakes apart: up to 200 visible
     characters. Optional. Only staff see it, and it is erased together with the display name.
     """
+    language: builtins.str
+    """The language of the user's mails, as a tag such as `de`. Optional."""
     @property
     def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___UserAccount]:
         """The accounts to open for the user. Each account is opened by a separate transaction, as soon as its bank is
@@ -950,9 +1013,10 @@ class AddUserRequest(google.protobuf.message.Message):
         float_minor: builtins.int = ...,
         display_name: builtins.str = ...,
         contact: builtins.str = ...,
+        language: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["limits", b"limits", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "actor", b"actor", "contact", b"contact", "display_name", b"display_name", "float_minor", b"float_minor", "idempotency_key", b"idempotency_key", "invite", b"invite", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "role", b"role", "subject", b"subject"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "actor", b"actor", "contact", b"contact", "display_name", b"display_name", "float_minor", b"float_minor", "idempotency_key", b"idempotency_key", "invite", b"invite", "language", b"language", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "role", b"role", "subject", b"subject"]) -> None: ...
 
 Global___AddUserRequest: typing_extensions.TypeAlias = AddUserRequest
 
@@ -1013,6 +1077,8 @@ class ChangeUserRequest(google.protobuf.message.Message):
     DISPLAY_NAME_FIELD_NUMBER: builtins.int
     CONTACT_FIELD_NUMBER: builtins.int
     PAID_MINOR_FIELD_NUMBER: builtins.int
+    LANGUAGE_FIELD_NUMBER: builtins.int
+    RESTORE_MAIL_LINKS_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the user to change. Required."""
     role: interbank.v1.access_pb2.Role.ValueType
@@ -1074,6 +1140,10 @@ class ChangeUserRequest(google.protobuf.message.Message):
     """If set, marks the user's owed payouts as paid by hand, as `ResolvePayouts` does. The call fails with
     `FAILED_PRECONDITION` unless the amount, in minor units, equals `User.owed_minor`.
     """
+    language: builtins.str
+    """The new language of the user's mails (see `AddUserRequest`). If it is not set, the language is unchanged."""
+    restore_mail_links: builtins.bool
+    """If true, links are mailed to the user again after `SecureUser` with `invite` has turned them off."""
     @property
     def limits(self) -> Global___UserLimits:
         """The payment limits to set. A limit that is not set here is unchanged. To remove a limit, use
@@ -1115,15 +1185,19 @@ class ChangeUserRequest(google.protobuf.message.Message):
         display_name: builtins.str | None = ...,
         contact: builtins.str | None = ...,
         paid_minor: builtins.int = ...,
+        language: builtins.str | None = ...,
+        restore_mail_links: builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_contact", b"_contact", "_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "contact", b"contact", "display_name", b"display_name", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "password_hash", b"password_hash", "role", b"role", "subject", b"subject"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_contact", b"_contact", "_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "accounts", b"accounts", "actor", b"actor", "contact", b"contact", "display_name", b"display_name", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "invite", b"invite", "is_disabled", b"is_disabled", "keep_mandates", b"keep_mandates", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "paid_minor", b"paid_minor", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_passkeys", b"remove_passkeys", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "role", b"role", "subject", b"subject"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_contact", b"_contact", "_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_language", b"_language", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "contact", b"contact", "display_name", b"display_name", "is_disabled", b"is_disabled", "language", b"language", "limits", b"limits", "merchant", b"merchant", "password_hash", b"password_hash", "role", b"role", "subject", b"subject"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_contact", b"_contact", "_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_language", b"_language", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "accounts", b"accounts", "actor", b"actor", "contact", b"contact", "display_name", b"display_name", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "invite", b"invite", "is_disabled", b"is_disabled", "keep_mandates", b"keep_mandates", "language", b"language", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "paid_minor", b"paid_minor", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_passkeys", b"remove_passkeys", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "restore_mail_links", b"restore_mail_links", "role", b"role", "subject", b"subject"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_contact", b"_contact"]) -> typing.Literal["contact"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_display_name", b"_display_name"]) -> typing.Literal["display_name"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_is_disabled", b"_is_disabled"]) -> typing.Literal["is_disabled"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_language", b"_language"]) -> typing.Literal["language"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_password_hash", b"_password_hash"]) -> typing.Literal["password_hash"] | None: ...
     @typing.overload

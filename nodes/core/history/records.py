@@ -25,6 +25,7 @@ from nodes.core.models import Contradiction, Decision, IdempotencyKey, Outcome, 
 from nodes.core.process_names import GATEWAY
 from nodes.core.settlement import Window
 from nodes.core.users.display_names import DisplayName
+from nodes.core.users.mail import Mail
 from nodes.core.users.registry import RegistryChange, StoredPassword, UserRow, retired_banks
 from nodes.core.users.webhooks import Endpoint, Truncation
 
@@ -192,6 +193,7 @@ class RegistryRecords(Struct, frozen=True):
     display_names: Sequence[DisplayName] = ()
     webhook_endpoints: Sequence[Endpoint] = ()
     truncations: Sequence[Truncation] = ()
+    mails: Sequence[Mail] = ()
 
 
 class RegisteredFile(Record, frozen=True):

@@ -147,6 +147,8 @@ _USER_RULES: Mapping[str, Callable[[User, User], Any]] = {
     "is_disabled": lambda then, now: then.is_disabled or now.is_disabled or (now.is_removed and not then.declared),
     "locked_at_us": _locked_at_us,
     "secured_at_us": lambda then, now: max(then.secured_at_us, now.secured_at_us),
+    "mail_links_off": lambda then, now: then.mail_links_off or now.mail_links_off,
+    "mail_reset_at_us": lambda then, now: max(then.mail_reset_at_us, now.mail_reset_at_us),
     "declared": _declared,
     "accounts": _accounts,
     "merchant": _merchant,

@@ -33,6 +33,8 @@ class Activation(Record, frozen=True):
     expires_at_us: int
     keeps_mandates: bool = False
     """Whether the mandates that the user has granted stay active when the link is used."""
+    is_mailed: bool = False
+    """Whether the link is mailed (`nodes.core.users.mail`). It then has no digest, and lasts from its sending."""
 
     def accepts(self, token: str, code: str, now_us: int) -> bool:
         """Return whether the token and the code are correct, and the link has not expired."""
@@ -51,11 +53,26 @@ class Link:
 def new_link(name: str, random: bytes, now_us: int, *, has_code: bool) -> Link:
     """Return a link for the user ``name``. ``random`` must contain `RANDOM_BYTES` secret random bytes."""
     assert len(random) == RANDOM_BYTES
-    # Only letters and digits, because mail programs cut trailing punctuation from a link.
-    body = b32encode(random[:_SECRET_BYTES] + name.encode()).decode().rstrip("=").lower()
+    token = encode_token(_WITH_CODE if has_code else _WITHOUT_CODE, random[:_SECRET_BYTES], name)
     letters = "".join(_CODE_ALPHABET[byte % len(_CODE_ALPHABET)] for byte in random[_SECRET_BYTES:])
-    token, code = (_WITH_CODE + body, f"{letters[:5]}-{letters[5:]}") if has_code else (_WITHOUT_CODE + body, "")
+    code = f"{letters[:5]}-{letters[5:]}" if has_code else ""
     return Link(token, code, Activation(_digest(token, code), now_us + LIFETIME_DAYS * 86_400_000_000))
+
+
+def encode_token(prefix: str, secret: bytes, name: str) -> str:
+    """Return the token for a user. The letter ``prefix`` tells its kind."""
+    assert len(secret) == _SECRET_BYTES
+    # Only letters and digits, because mail programs cut trailing punctuation from a link.
+    return prefix + b32encode(secret + name.encode()).decode().rstrip("=").lower()
+
+
+def decode_token(token: str) -> bytes:
+    """Return a token's secret followed by its user's name, or no bytes if the token is malformed."""
+    body = token[1:256]
+    try:
+        return b32decode(body + "=" * (-len(body) % 8), casefold=True)
+    except ValueError:
+        return b""
 
 
 def needs_code(token: str) -> bool:
@@ -65,9 +82,8 @@ def needs_code(token: str) -> bool:
 
 def claimed_user(token: str) -> str:
     """Return the unverified user name in a token, or an empty string if the token is malformed."""
-    body = token[1:256]
     try:
-        return b32decode(body + "=" * (-len(body) % 8), casefold=True)[_SECRET_BYTES:].decode()
+        return decode_token(token)[_SECRET_BYTES:].decode()
     except ValueError:
         return ""
 

@@ -35,6 +35,10 @@ class DisplayName(Record, frozen=True):
     """The user's email address or member number. Only staff may see it."""
     contact_set_at_us: int = 0
     """Like ``set_at_us``, for the contact. Each time is 0 if its value has never been set."""
+    language: str = ""
+    """The language tag for the user's mails, such as ``de``, or an empty string."""
+    indexed_address: str = ""
+    """The contact's address in lower case, which the store derives. It only finds candidates."""
 
     @property
     def is_contact_erased(self) -> bool:

@@ -195,6 +195,10 @@ class User(Record, frozen=True):
 
     Each one that has committed becomes a payout, which alone says whether it is still owed.
     """
+    mail_links_off: bool = False
+    """Whether mailed links (`nodes.core.users.mail`) are off, because a lost phone holds the mailbox."""
+    mail_reset_at_us: int = 0
+    """When a mailed link last gave access to the user's existing account, or 0. It holds payouts for a while."""
 
     @property
     def enrolled_by(self) -> str:
@@ -616,8 +620,12 @@ def describe_change(old: User | None, new: User) -> str:
     status = [] if is_same_status else ["enabled" if new.is_enabled else "disabled"]
     keys = *describe_passkeys(old.passkeys, new.passkeys), *describe_keys(old.api_keys, new.api_keys)
     notes = [] if new.activation in (None, old.activation) else ["activation link created"]
+    if notes and new.activation and new.activation.is_mailed:
+        notes = ["invitation queued for mailing"]
     if _is_promotion(old.role, new.role) and not (notes or new.password_digest or new.identity):
         notes = [f"credentials removed by the promotion (run `cluster user invite {new.name}`)"]
+    if old.mail_links_off != new.mail_links_off:
+        notes.append(f"mailed links turned {'off' if new.mail_links_off else 'on'}")
     return ", ".join([*status, *(f"{name} changed" for name in changed), *keys, *notes])
 
 

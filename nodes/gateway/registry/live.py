@@ -3,6 +3,8 @@
 Users are read from the database on demand, so a large number of users costs neither memory nor start-up time.
 """
 
+import asyncio
+import hmac
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from msgspec.structs import replace
@@ -12,6 +14,7 @@ from nodes.common.clock import clock
 from nodes.common.errors import RECOVER_GATEWAY
 from nodes.core.roles import Role
 from nodes.core.users.display_names import DisplayName, has_left, refuse_merchant_names
+from nodes.core.users.mail import LinkSigner, Mail, address_for, is_obsolete, mails_after_change
 from nodes.core.users.merchants import MerchantNames, takes_new_name
 from nodes.core.users.providers import STAFF, Provider
 from nodes.core.users.registry import (
@@ -30,7 +33,7 @@ from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.rpc.context import Caller
 from nodes.rpc.errors import RETRY_AFTER_S, Unavailable
 from nodes.storage.registry_change import changed_display_names, store_registry_change
-from nodes.storage.registry_tables import RegistryReader
+from nodes.storage.registry_tables import RegistryReader, RegistryWrites
 
 NOT_APPLIED = "waiting for `cluster apply` to declare the users and banks"
 
@@ -39,6 +42,7 @@ class LiveRegistry:
     """The gateway's view of the registry. Call `load` first.
 
     If ``start_id`` is given, the gateway serves no users until a `cluster apply` with that ID has completed.
+    ``mail_secret`` is the secret from which mailed links derive. It is empty if the cluster has no mail server.
     """
 
     def __init__(
@@ -48,7 +52,12 @@ class LiveRegistry:
         *,
         refuses_demo_passwords: bool = False,
         is_sandbox: bool = False,
+        mail_secret: bytes = b"",
     ) -> None:
+        self.has_mail = bool(mail_secret)
+        self.mail_queued = asyncio.Event()
+        """It is set whenever a mail has been queued. The sender clears it."""
+        self._mail_key = hmac.digest(mail_secret, b"interbank mailed links", "sha256")
         self.is_sandbox = is_sandbox
         """Whether merchants may send payers back to any plain HTTP address."""
         self.refuses_demo_passwords = refuses_demo_passwords
@@ -125,6 +134,17 @@ class LiveRegistry:
         user = (await state.store.registry.load_users([name])).get(name) if is_user_name(name) else None
         return user if user and self.admits(user) else None
 
+    def mail_address(self, user: User, contact: str) -> str:
+        """Return the address to which this cluster mails a user's links, or an empty string."""
+        return address_for(user, contact) if self.has_mail else ""
+
+    async def load_link_signer(self, state: GatewayState) -> LinkSigner | None:
+        """Return the signer of mailed links, or None without a mail server. Call this in an engine query."""
+        if not self.has_mail:
+            return None
+        # A link may have been used, or sent to a thief, in a history that a recovery has dropped.
+        return LinkSigner(self._mail_key, "".join(each.action for each in await state.store.recoveries()))
+
     async def commit_users(  # noqa: PLR0913 - the erasable values are not part of the records
         self,
         state: GatewayState,
@@ -135,11 +155,14 @@ class LiveRegistry:
         *,
         display_names: Mapping[str, str] = {},
         contacts: Mapping[str, str] = {},
+        languages: Mapping[str, str] = {},
     ) -> list[User]:
-        """Store changes to users, and return the users' new records. Call this in an engine query.
+        """Store changes to users with the mails that they cause, and return the new records.
+
+        Call this in an engine query.
 
         ``changed`` contains the old and the new record of each user. ``why`` contains the actor and the reason.
-        ``display_names`` and ``contacts`` contain new values for some users (see `changed_display_names`).
+        The last three arguments contain new values for some of them (see `changed_display_names`).
         Those of a user who has left are always erased. Raises `RegistryError` if `check_names` refuses a name.
         """
         now_us = clock.now_us()
@@ -149,7 +172,7 @@ class LiveRegistry:
             raise RegistryError(
                 f"{refused} has accounts only at retired banks, and cannot have a display name or a contact"
             )
-        rows = await changed_display_names(state.store, {**display_names, **departed}, now_us, contacts)
+        rows = await changed_display_names(state.store, {**display_names, **departed}, now_us, contacts, languages)
         stored = await state.store.registry.load_display_rows([row.user for row in rows])
         pairs = [(stored.get(row.user, DisplayName(row.user, "", 0)), row) for row in rows]
         renamed = {new.user: new.text for old, new in pairs if new.text not in ("", old.text)}
@@ -164,10 +187,35 @@ class LiveRegistry:
         change = RegistryChange(0, *why, now_us)
         for prepare in self.before_change:
             await prepare(state, caller, users)
-        await store_registry_change(state.store, state.chain, change, users, passwords, display_names=rows)
+        unchained = await self._plan_mails(state, [old for old, _ in changed], users, rows)
+        await store_registry_change(state.store, state.chain, change, users, passwords, unchained=unchained)
+        if unchained.mails:
+            self.mail_queued.set()
         for callback in self.on_changed:
             callback(users)
         return users
+
+    async def _plan_mails(
+        self, state: GatewayState, olds: Sequence[User | None], users: Sequence[User], rows: Sequence[DisplayName]
+    ) -> RegistryWrites:
+        """Return the changed ``rows``, with the mails that a change causes and those that it makes obsolete."""
+        new = {user.name: user for user in users}
+        stored, queued = await state.store.tables.mail.of_users(new), list[Mail]()
+        if not (self.has_mail or stored):
+            return RegistryWrites(display_names=rows)
+        before = {name: DisplayName(name, "", 0) for name in new}
+        before |= await state.store.registry.load_display_rows(new)
+        after = before | {row.user: row for row in rows}
+        for old, user in zip(olds, users, strict=True) if self.has_mail else ():
+            pair = old or replace(user, activation=None), user
+            queued += mails_after_change(pair, (before[user.name], after[user.name]))
+        replaced = {mail.id for mail in queued}
+        dropped = [
+            mail.id
+            for mail in stored
+            if mail.id not in replaced and is_obsolete(mail, new[mail.user], before[mail.user], after[mail.user])
+        ]
+        return RegistryWrites(display_names=rows, mails=queued, dropped_mails=dropped)
 
     async def commit_banks(
         self, state: GatewayState, caller: Caller, change: RegistryChange, descriptions: Mapping[str, str]

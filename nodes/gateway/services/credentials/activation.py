@@ -11,7 +11,7 @@ from interbank.v1 import access_pb2, activation_pb2_grpc
 from interbank.v1 import activation_pb2 as pb
 from nodes.common.clock import clock
 from nodes.core.roles import Role
-from nodes.core.users.activation import RANDOM_BYTES, claimed_user, needs_code, new_link
+from nodes.core.users.activation import RANDOM_BYTES, Activation, claimed_user, needs_code, new_link
 from nodes.core.users.registry import RegistryError, User, activate
 from nodes.gateway.access import Access
 from nodes.gateway.auth.session_scope import SessionScope
@@ -19,23 +19,38 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_label
 from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.registry.live import LiveRegistry
 from nodes.gateway.services.credentials.revocations import Revoker
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.rpc.context import Caller, Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, RpcError
 
 
-def invite(user: User, caller: Caller, *, keeps_mandates: bool = False) -> tuple[User, pb.ActivationLink]:
+def invite(
+    user: User, caller: Caller, registry: LiveRegistry, contact: str, *, keeps_mandates: bool = False
+) -> tuple[User, pb.ActivationLink]:
     """Return the user's record with a new link, and the link's secrets. The record must then be committed.
 
-    The link needs a code if a second operator approved the call. Raises `RegistryError` for a disabled user.
+    ``contact`` is the user's contact after that commit. If the user gets mailed links, the commit queues an
+    invitation, and there are no secrets. Otherwise the link needs a code if a second operator approved the call.
+    Raises `RegistryError` for a disabled user.
     """
     if not user.is_enabled:
         raise RegistryError(f"{user.name} is disabled, and cannot use an activation link: enable the user first")
     link = new_link(user.name, secrets.token_bytes(RANDOM_BYTES), clock.now_us(), has_code=bool(caller.approver))
-    message = pb.ActivationLink(token=link.token, code=link.code)
-    message.expires_at.FromMicroseconds(link.activation.expires_at_us)
-    return replace(user, activation=replace(link.activation, keeps_mandates=keeps_mandates)), message
+    activation, message = link.activation, pb.ActivationLink(token=link.token, code=link.code)
+    if registry.mail_address(user, contact):
+        # The expiry tells this invitation from the one that it voids, even if the clock has not advanced.
+        expires_at_us = max(activation.expires_at_us, user.activation.expires_at_us + 1 if user.activation else 0)
+        activation, message = Activation("", expires_at_us, is_mailed=True), pb.ActivationLink(is_mailed=True)
+    message.expires_at.FromMicroseconds(activation.expires_at_us)
+    return replace(user, activation=replace(activation, keeps_mandates=keeps_mandates)), message
+
+
+async def load_contact(name: str, state: GatewayState) -> str:
+    """Return a user's stored contact, or an empty string."""
+    row = (await state.store.registry.load_display_rows([name])).get(name)
+    return row.contact if row else ""
 
 
 class ActivationService(activation_pb2_grpc.ActivationServiceServicer):

@@ -8,13 +8,15 @@ from collections.abc import Collection, Iterable, Sequence
 from interbank.names import USER_NAME_RULE, is_bank_name, is_user_name, normalize_iban
 from interbank.v1 import access_pb2
 from interbank.v1 import admin_pb2 as pb
+from nodes.common.clock import clock
 from nodes.core.limits import UserLimits
 from nodes.core.roles import Role
-from nodes.core.users import display_names
+from nodes.core.users import display_names, mail
 from nodes.core.users.merchants import parse_merchant
 from nodes.core.users.providers import IDENTIFIER_RULE, is_identifier
 from nodes.core.users.registry import NO_LIMITS, OPTIONAL_FIELDS, DeclaredUser, Merchant, User, UserAccount
 from nodes.gateway.fields import check_field, parse_amount, parse_field
+from nodes.gateway.registry.live import LiveRegistry
 from nodes.gateway.services.credentials.codec import merchant_to_proto, passkey_to_proto
 from nodes.rpc.errors import invalid_fields
 from nodes.security.passwords import validate_password_hash
@@ -30,6 +32,18 @@ def parse_display_name(text: str) -> str:
 def parse_contact(text: str) -> str:
     """Validate an email address or member number, which may be empty, and return its normalized form."""
     return parse_field("contact", text, display_names.parse_contact)
+
+
+def contact_after(request: pb.ChangeUserRequest, stored: str) -> str:
+    """Return the contact that a user has after a change. Erasing the display name also erases the contact."""
+    if request.HasField("contact"):
+        return parse_contact(request.contact)
+    return "" if request.HasField("display_name") and not request.display_name else stored
+
+
+def parse_language(text: str) -> str:
+    """Validate and return a language tag, which may be empty."""
+    return parse_field("language", text, mail.parse_language)
 
 
 def parse_subject(text: str) -> str:
@@ -161,7 +175,7 @@ def user_to_proto(
     )
     if names:
         message.display_name, message.contact = names.text, names.contact
-        message.is_contact_erased = names.is_contact_erased
+        message.is_contact_erased, message.language = names.is_contact_erased, names.language
     if user.identity:
         message.provider, message.subject = user.identity.provider, user.identity.subject
     if user.activation:
@@ -172,3 +186,25 @@ def user_to_proto(
             bank=each.bank, opening_minor=each.opening_minor, iban=each.iban, is_pending=each.bank in pending
         )
     return message
+
+
+def add_mail_state(message: pb.User, user: User, mails: Sequence[mail.Mail], registry: LiveRegistry) -> None:
+    """Add to the result of `user_to_proto` what the user's stored ``mails`` and the rule for mail say."""
+    now_us = clock.now_us()
+    message.mail_address = registry.mail_address(user, message.contact)
+    invitation = next((each for each in mails if each.kind is mail.MailKind.INVITATION), None)
+    if registry.has_mail and user.mail_links_off and mail.is_ordinary_member(user):
+        message.mail_state = pb.MAIL_STATE_TURNED_OFF
+    elif not message.mail_address:
+        invitation = None
+    elif any(each.state is mail.MailState.REJECTED for each in mails):
+        message.mail_state = pb.MAIL_STATE_REJECTED
+    elif invitation:
+        is_sent = invitation.state is mail.MailState.SENT
+        message.mail_state = pb.MAIL_STATE_SENT if is_sent else pb.MAIL_STATE_QUEUED
+    else:
+        message.mail_state = pb.MAIL_STATE_QUALIFIES
+    if mail.is_invited_by_mail(user):
+        message.link_expires_at.FromMicroseconds(mail.expiry_us(invitation, user, now_us))
+    if held_until_us := mail.held_until_us(user, now_us):
+        message.payouts_held_until.FromMicroseconds(held_until_us)

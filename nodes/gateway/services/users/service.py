@@ -5,6 +5,7 @@ Each change to the registry runs as a single query of the engine, so no other ch
 
 import asyncio
 import hmac
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -27,6 +28,7 @@ from nodes.core.roles import Role
 from nodes.core.users import registry as rules
 from nodes.core.users.api_keys import KeyStatus
 from nodes.core.users.enrolment import NAMES_MAX
+from nodes.core.users.mail import Mail
 from nodes.core.users.merchants import keep_float
 from nodes.core.users.providers import STAFF, Provider, is_url
 from nodes.core.users.registry import APPLY_REASON, Bank, DeclaredUser, RegistryChange, RegistryError, User
@@ -54,7 +56,7 @@ from nodes.gateway.registry.live import (
 )
 from nodes.gateway.registry.people import find_users, require_user
 from nodes.gateway.services.checkout.mandates import find_grant, list_mandates
-from nodes.gateway.services.credentials.activation import invite
+from nodes.gateway.services.credentials.activation import invite, load_contact
 from nodes.gateway.services.credentials.revocations import Revoker
 from nodes.gateway.services.member_banks.codec import banks_from_proto, provider_from_proto, providers_from_proto
 from nodes.gateway.services.member_banks.retirement import Retirement
@@ -351,6 +353,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         )
         display_names = {name: codec.parse_display_name(request.display_name)}
         contacts = {name: codec.parse_contact(request.contact)}
+        languages = {name: codec.parse_language(request.language)}
         codec.check_float(request)
         declared = DeclaredUser(name, role, password_hash, limits=limits, merchant=merchant)
         user = rules.new_user(declared, password_hash, why[0])
@@ -377,7 +380,11 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                 )
             else:
                 new = rules.check_user(await self._bind(user, subject, state)) if subject else user
-                new, link = invite(new, caller) if request.invite and not request.float_minor else (new, None)
+                new, link = (
+                    invite(new, caller, self._registry, contacts[name])
+                    if request.invite and not request.float_minor
+                    else (new, None)
+                )
                 self._require_staff_provider(None, new)
                 self._access.authenticator.require_current(caller)
                 keyed = replace(
@@ -391,6 +398,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                     {name: password_hash} if password_hash else {},
                     display_names=display_names,
                     contacts=contacts,
+                    languages=languages,
                 )
                 await self._access.opener.count(state)
             return known, link, use
@@ -418,9 +426,14 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         a repeat is a reloaded page, which must not void the link that the operator has already sent. Nor may a
         repeat void a link that a later request may have created.
         """
-        if caller.principal or not (request.invite and user.activation and user.fingerprint == use.fingerprint):
+        if not (request.invite and user.activation and user.fingerprint == use.fingerprint):
             return user, None
-        new, link = invite(user, caller, keeps_mandates=user.activation.keeps_mandates)
+        if user.activation.is_mailed:  # The lost response contained no secret.
+            return user, ActivationLink(is_mailed=True)
+        if caller.principal:
+            return user, None
+        contact = await load_contact(user.name, state)
+        new, link = invite(user, caller, self._registry, contact, keeps_mandates=user.activation.keeps_mandates)
         return (await self._registry.commit_users(state, caller, why, [(user, new)], {}))[0], link
 
     async def _authenticate_afresh(
@@ -519,6 +532,9 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             fields["merchant"] = merchant
         subject = request.subject and codec.parse_subject(request.subject)
         limits, (names, contacts) = codec.changed_limits(request), _parse_erasable(request, name)
+        languages = {name: codec.parse_language(request.language)} if request.HasField("language") else {}
+        if request.restore_mail_links:
+            fields["mail_links_off"] = False
         if request.HasField("password_hash"):
             password_hashes[name] = codec.parse_password_hash(request.password_hash)
             fields["password_digest"] = rules.digest_password(request.password_hash)
@@ -549,15 +565,16 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                     f"{name} was removed by {old.enrolled_by}, and only that bank can reinstate the user"
                 )
             new = self._set_status(new, request, caller) if request.HasField("is_disabled") else new
-            new, link = (
-                invite(new, caller, keeps_mandates=request.keep_mandates) if request.invite else (new, None)
-            )
+            link = None
+            if request.invite:
+                contact = codec.contact_after(request, await load_contact(name, state))
+                new, link = invite(new, caller, self._registry, contact, keeps_mandates=request.keep_mandates)
             # A request that changes nothing still uses up its key.
             if new == old and not (
                 use.fingerprint
                 or paid
                 or password_hashes
-                or await changed_display_names(state.store, names, 0, contacts)
+                or await changed_display_names(state.store, names, 0, contacts, languages)
             ):
                 return old, None, use
             if caller.approver:  # The user may have become an operator since the proposal was checked.
@@ -569,7 +586,14 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             # Before the key is used up, so that a crash cannot leave her owed after a confirmed repeat.
             await claims.record_paid(paid, why[0], clock.now_us(), state)
             [new] = await self._registry.commit_users(
-                state, caller, why, [(old, new)], password_hashes, display_names=names, contacts=contacts
+                state,
+                caller,
+                why,
+                [(old, new)],
+                password_hashes,
+                display_names=names,
+                contacts=contacts,
+                languages=languages,
             )
             if accounts:
                 await self._access.opener.count(state)
@@ -613,7 +637,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                 await state.store.commit(delete_payouts(destinations=[name]))
             new = replace(rules.secure(old, now_us), fingerprint=use.fingerprint)
             if request.invite:  # Enabling the user must wait until a thief's mandates are revoked.
-                new = replace(new, is_disabled=True, fingerprint=use.partial_fingerprint)
+                new = replace(new, is_disabled=True, fingerprint=use.partial_fingerprint, mail_links_off=True)
             return (await self._registry.commit_users(state, caller, why, [(old, new)], {}))[0], use
 
         user, use = await self._query(lock_out)
@@ -767,7 +791,11 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             for user in users
         ]
         payouts = await claims.load_payouts(state.store, users)
+        mails = defaultdict[str, list[Mail]](list)
+        for mail in await state.store.tables.mail.of_users({user.name for user in users}):
+            mails[mail.user].append(mail)
         for user, message in zip(users, described, strict=True):
+            codec.add_mail_state(message, user, mails[user.name], self._registry)
             message.owed_minor = claims.sum_owed(payouts[user.name])
             if task := await describe_task(user, self._registry.banks, state):
                 message.task.CopyFrom(task)

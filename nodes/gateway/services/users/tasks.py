@@ -27,7 +27,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import parse_name
 from nodes.gateway.services.bulk_funding.attempts import load_outcomes
 from nodes.gateway.services.bulk_funding.funder import Funder
-from nodes.gateway.services.credentials.activation import invite
+from nodes.gateway.services.credentials.activation import invite, load_contact
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.users import task_progress as tasks
 from nodes.rpc.context import Caller, current_caller
@@ -65,7 +65,8 @@ class UserTasks:
                 return old, None
             tasks.require_own_login(old)
             new = await _store_float(old, state) if isinstance(request, pb.AddUserRequest) else old
-            new, link = invite(rules.set_disabled(new, is_disabled=False), caller)
+            new = rules.set_disabled(new, is_disabled=False)
+            new, link = invite(new, caller, self._access.registry, await load_contact(new.name, state))
             return await self._commit(state, caller, why, old, replace(new, fingerprint=use.fingerprint)), link
 
         return await self._engine.query(commit)

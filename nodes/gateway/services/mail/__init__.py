@@ -1,0 +1,1 @@
+"""Mails activation links and notices to ordinary members (`nodes.core.users.mail`)."""

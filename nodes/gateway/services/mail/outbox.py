@@ -1,0 +1,78 @@
+"""Hands the queued mails to their sender, and records what became of them. Call these in an engine query.
+
+`LiveRegistry.commit_users` and `link_requests` fill the queue, and then set `LiveRegistry.mail_queued`.
+"""
+
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from nodes.core.users.display_names import DisplayName
+from nodes.core.users.mail import LIFETIMES_US, Mail, MailKind, MailState, address_in
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.registry.live import LiveRegistry
+from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.registry_tables import RegistryWrites
+
+
+@dataclass(frozen=True, slots=True)
+class Letter:
+    """What the text of a mail needs. Never log or store it."""
+
+    mail: Mail
+    """Its ``user`` is the login name."""
+    recipient: str = field(repr=False)
+    """An ASCII address, which is safe in a header."""
+    language: str
+    """A language tag, which need not have a translation. It is empty if the member has none."""
+    token: str = field(repr=False)
+    """The token of the activation link. It is empty in a notice."""
+    is_reset: bool
+    """Whether the member already has a password or a passkey."""
+
+
+async def prepare(registry: LiveRegistry, mail: Mail, now_us: int, state: GatewayState) -> Letter | None:
+    """Return the letter for a queued mail, with a fresh token.
+
+    If the member no longer qualifies, delete the mail and return None. Also return None if it has been replaced.
+    """
+    reader, token = state.store.registry, ""
+    if not await _is_current(mail, state):
+        return None
+    user = (await reader.load_users([mail.user])).get(mail.user)
+    row = (await reader.load_display_rows([mail.user])).get(mail.user, DisplayName(mail.user, "", 0))
+    recipient = mail.address or address_in(row.contact)
+    if user and mail.kind in LIFETIMES_US and (signer := await registry.load_link_signer(state)):
+        token = signer.issue(mail.kind, user, row, now_us)
+    if user and recipient and (token or mail.kind not in LIFETIMES_US):
+        is_reset = bool(user.password_digest or user.passkeys)
+        return Letter(mail, recipient, mail.language or row.language, token, is_reset)
+    await _finish(mail, None, state)
+    return None
+
+
+async def mark_sent(mail: Mail, now_us: int, state: GatewayState) -> None:
+    """Record that the server has accepted a mail. Pass the time that `prepare` got."""
+    sent = replace(mail, state=MailState.SENT, due_at_us=now_us)
+    await _finish(mail, sent if mail.kind is MailKind.INVITATION else None, state)
+
+
+async def mark_rejected(mail: Mail, now_us: int, state: GatewayState) -> None:
+    """Record that the server has refused the recipient for good. Staff see that, unless it is a former address."""
+    await _finish(mail, None if mail.address else replace(mail, state=MailState.REJECTED, due_at_us=now_us), state)
+
+
+async def postpone(mail: Mail, due_at_us: int, state: GatewayState) -> None:
+    """Count a temporary failure, and try again at ``due_at_us``."""
+    await _finish(mail, replace(mail, attempts=mail.attempts + 1, due_at_us=due_at_us), state)
+
+
+async def _is_current(mail: Mail, state: GatewayState) -> bool:
+    return mail in await state.store.tables.mail.of_users([mail.user])
+
+
+async def _finish(mail: Mail, new: Mail | None, state: GatewayState) -> None:
+    """Replace or delete a mail, unless a change to its user has done so while it was being sent."""
+    if await _is_current(mail, state):
+        writes = RegistryWrites(mails=[new]) if new else RegistryWrites(dropped_mails=[mail.id])
+        await state.store.commit(GatewayChanges(registry=writes))
