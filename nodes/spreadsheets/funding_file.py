@@ -4,7 +4,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from interbank.money import fold_currency, parse_amount
-from interbank.names import normalize_account
+from interbank.names import fold_user, is_user_name, normalize_account
 from interbank.sanitize import quote, validate_memo
 from interbank.spreadsheets import Header, LocalAmounts
 from interbank.v1.funding_pb2 import FundingRow
@@ -29,18 +29,20 @@ class FundingFile(NamedTuple):
     warnings: list[str]
 
 
-def read_funding_file(
+def read_funding_file(  # noqa: PLR0913 - the options of the command
     content: bytes,
     kind: Kind,
     currency: str,
     reason: str,
     *,
+    banks: Collection[str] = (),
     encoding: str = "",
     ignored_columns: Collection[str] | None = None,
 ) -> FundingFile:
     """Read a file whose rows are all of ``kind``. A withdrawal of ``all`` gets the amount 0.
 
     ``reason`` applies to the rows that have none of their own. ``encoding`` is used if the file is not in UTF-8.
+    If the cluster's ``banks`` are only one, an account can be written as its user's name.
     Only a command passes ``ignored_columns``, and the errors then recommend its option.
     """
     try:
@@ -72,13 +74,19 @@ def read_funding_file(
                 raise ValueError(f"the id is empty: give every row an id, or {no_ids} to use none")
             if row_id:
                 _check_row_id(row_id, line, first_lines)
-            account, memo = normalize_account(values["account"]), parse_reason(values.get("reason") or reason)
+            account, memo = _parse_account(values["account"], banks), parse_reason(values.get("reason") or reason)
             file.rows.append(
                 FundingRow(line=line, account=account, amount_minor=amount_minor, reason=memo, row_id=row_id or "")
             )
         except ValueError as error:
             file.errors.append((line, str(error)))
     return file._replace(errors=file.errors or list(amounts.find_ambiguous()))
+
+
+def _parse_account(text: str, banks: Collection[str]) -> str:
+    if len(banks) == 1 and is_user_name(fold_user(text)):
+        text += f"@{next(iter(banks))}"
+    return normalize_account(text)
 
 
 def _parse_amount(text: str, as_written: str, kind: Kind, currency: str) -> int:

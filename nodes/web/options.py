@@ -43,6 +43,7 @@ class ConsoleOptions(WebOptions):
     currency: str
     time_zone: str
     banks: tuple[str, ...]
+    monthly_windows: bool
     api: tuple[str, ...]
     checkout_url: str
     operator_name: str
@@ -71,6 +72,11 @@ class ConsoleOptions(WebOptions):
             for number, address in enumerate(addresses, 1)
         )
         return *gateways, *self.listed_processes
+
+    @property
+    def has_months(self) -> bool:
+        """Whether pages call the settlement windows months. They do if there are no banks to settle between."""
+        return self.monthly_windows and len(self.banks) == 1
 
     @property
     def bank_suffix(self) -> str:
@@ -113,6 +119,11 @@ _page_options = combine_options(
         multiple=True,
         metavar="NAME",
         help="A bank that the forms offer. Repeat this option for each bank.",
+    ),
+    click.option(
+        "--monthly-windows",
+        is_flag=True,
+        help="Declare that the gateway closes a window each month. With one bank, pages then call windows months.",
     ),
     click.option(
         "--api",

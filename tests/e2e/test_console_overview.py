@@ -141,7 +141,7 @@ def test_pauses_and_cuts_are_shown_and_healed(cluster, open_page):
 def test_without_demo_and_a_supervisor_the_overview_works_and_chaos_is_refused(cluster, open_page, tmp_path):
     with exported_console(cluster, tmp_path, demo=False) as console:
         page = open_page(console, "dave")
-        expect(page.locator(".node", has_text="Serving")).to_have_count(4)
+        expect(page.locator(".replica", has_text=": serving")).to_have_count(4)
         expect(page.locator("#ledgers")).to_contain_text("38,000.00 INR")
         expect(page.locator("main button")).to_have_count(0)
         expect(page.locator("#outstanding")).to_contain_text("38,000.00")

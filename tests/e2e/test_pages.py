@@ -1651,7 +1651,9 @@ def test_only_staff_see_the_only_bank_in_statements_and_payment_details(cluster,
 
 
 def test_only_a_cashier_is_offered_the_cash_desk(desk, trader):
-    offers = [bool(browser.get("/account").select("[href='/account/desk']")) for *_, browser in (desk, trader)]
+    offers = [
+        bool(browser.get("/account?history").select("[href='/account/desk']")) for *_, browser in (desk, trader)
+    ]
     assert offers == [True, False]
 
 
@@ -2687,9 +2689,12 @@ def test_outside_a_demo_no_fault_is_injected_and_no_demo_password_is_offered_or_
     with serve_console(cluster.portal, config, address):
         dave = Visitor(f"http://{address}", visit("dave").cookies)
         assert not offered(dave.url)
-        for visitor, first, tabs in (dave, "sales", 0), (visit("dave"), "ledgers", 1):
+        for visitor, first, tabs in (dave, "attention", 0), (visit("dave"), "ledgers", 1):
             page = visitor.get("/overview")
-            assert (page.attribute("#sales, #ledgers", "id"), len(page.select("[href='/chaos']"))) == (first, tabs)
+            assert (page.attribute("#attention, #sales, #ledgers", "id"), len(page.select("[href='/chaos']"))) == (
+                first,
+                tabs,
+            )
         assert {dave.post("/chaos", action=action).code for action in ("load on", "kill HDFC")} == {"demo_only"}
         assert (dave.post(form.url, **form.fields).status, log_in(cluster, "charlie")) == (400, None)
     form.submit()

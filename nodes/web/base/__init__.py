@@ -5,4 +5,5 @@
 - A response: `pages` renders it, `watches` and `link_watcher` keep it current, and `static_files` serves its
   files.
 - Text: `i18n`, `formats` and `problems` write it in the user's language, and `amounts` and `trimming` read it.
+  `periods` names the settlement windows.
 """

@@ -36,6 +36,11 @@ class Console:
         """The number of proposals waiting for a second operator, or None if this process shows no proposals."""
         return None
 
+    @property
+    def has_doubts(self) -> bool:
+        """Whether the screen In doubt has anything to show."""
+        return False
+
 
 async def current_console(request: Request) -> Console:
     """Return the state of the process that serves the request."""

@@ -5,6 +5,7 @@ from typing import Annotated
 
 from fastapi import Depends
 
+from nodes.health.status import oldest_in_doubt_s
 from nodes.http_server.gateway import Gateway
 from nodes.web.base.state import Console, current_console
 from nodes.web.staff.demo_load import DemoLoad
@@ -26,6 +27,11 @@ class StaffConsole(Console):
         """The number of waiting proposals at the last health check, or None without a second approver."""
         counters = self.monitor.gateway
         return counters["waiting_proposals"] if counters.get("second_approver") else None
+
+    @property
+    def has_doubts(self) -> bool:
+        """Whether a transaction has been in doubt for a second. Every payment is in doubt for a moment."""
+        return any(oldest_in_doubt_s(node) >= 1 for node in self.monitor.nodes)
 
 
 CurrentStaffConsole = Annotated[StaffConsole, Depends(current_console)]

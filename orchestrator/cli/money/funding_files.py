@@ -96,6 +96,7 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
                     kind,
                     config.currency,
                     options["reason"],
+                    banks=config.banks,
                     encoding=options["encoding"],
                     ignored_columns=options["ignored_columns"],
                 )

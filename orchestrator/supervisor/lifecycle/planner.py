@@ -332,6 +332,7 @@ def _console_command(config: ClusterConfig, member: Member, flags: dict[str, obj
         "supervisor_logs": is_local and serves_staff and config.folder.logs,
         "demo": is_demo,
         "has_mail": config.mail is not None,
+        "monthly_windows": serves_staff and config.settlement.close_every == "month",
     }
     options = [word for bank in config.banks for word in ("--bank", bank)]
     exported_api = [process.config.address for process in config.web_members if process.node == API]

@@ -105,6 +105,10 @@ async def account(
     """Show the wallet: the user's name, balances and code, and a page of the history."""
     if session.role == "auditor" and not search.user:
         return redirect("/accounts")
+    if (
+        session.is_cashier and not request.url.query
+    ):  # Every way home leads here. Her history's links have a query.
+        return redirect("/account/desk")
     activity = await _read_activity(console, session, search)
     is_till = has_till_cookie(request, console.server.tls)
     has_mandates = session.role == "customer" and await _may_have_mandates(console, session)

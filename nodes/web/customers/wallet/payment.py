@@ -14,6 +14,7 @@ from nodes.core.models import Kind, Outcome, Reason
 from nodes.http_server.problems import invalid_request
 from nodes.presentation.explain import WITHOUT_PAYER, Evidence, conclude, make_timeline, read_node_events
 from nodes.web.base.pages import live, page, render
+from nodes.web.base.periods import read_months
 from nodes.web.base.sessions import CurrentSession, Session
 from nodes.web.base.state import Console, CurrentConsole
 from nodes.web.customers.wallet.diagram import make_diagram
@@ -83,7 +84,9 @@ async def _describe(console: Console, session: Session, trace: operator_pb2.Paym
         errors={each.bank: each.error for each in trace.banks if each.error},
         node_events=await asyncio.to_thread(read_node_events, logs) if logs else (),
     )
+    has_window = trace.window and session.role != "customer"
     return {
+        "months": await read_months(console, session, 1, trace.window) if has_window else {},
         "order": await _read_own_request(console, session, trace.payment.request_transaction_id),
         "merchant_name": trace.merchant_name,
         "other_name": trace.merchant_name or trace.person_name,

@@ -3,7 +3,7 @@
 import re
 import time
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 from fastapi import APIRouter, Depends, Request, Response
 
@@ -14,11 +14,13 @@ from nodes.health.status import (
     describe_backup,
     describe_own_ledger,
     describe_shipment,
+    find_warnings,
+    is_in_doubt_too_long,
     leaders,
-    list_warnings,
 )
 from nodes.web.base.pages import live, page, render
 from nodes.web.base.sessions import CurrentSession
+from nodes.web.staff.cluster import attention
 from nodes.web.staff.demo_load import DemoPayment
 from nodes.web.staff.monitor import ObservedFault
 from nodes.web.staff.state import CurrentStaffConsole, StaffConsole
@@ -26,8 +28,17 @@ from nodes.web.staff.state import CurrentStaffConsole, StaffConsole
 _REFRESH_INTERVAL_S = 0.3
 """A killed node restarts within a second, so the page must refresh faster than that to show the outage."""
 _FIGURES_INTERVAL_S = 3.0
+_TASKS_INTERVAL_S = 30.0
 _CHART_MIN_S = 30
 _AFFECTED_MAX = 6
+
+
+class _Warning(NamedTuple):
+    """A warning, its part before any command, and the path of the screen that deals with it, if there is one."""
+
+    text: str
+    problem: str
+    path: str
 
 
 async def _authorize(console: CurrentStaffConsole, session: CurrentSession) -> None:
@@ -65,9 +76,20 @@ async def figures_stream(request: Request, console: CurrentStaffConsole, session
 
 
 @router.get("/overview/live")
-async def overview_stream(request: Request, console: CurrentStaffConsole) -> Response:
-    """Stream updates to the Overview screen."""
-    return await stream_cluster(request, console, "overview")
+async def overview_stream(request: Request, console: CurrentStaffConsole, session: CurrentSession) -> Response:
+    """Stream updates to the Overview screen. Outside the demo, they include the office's waiting work."""
+    if console.config.demo:
+        return await stream_cluster(request, console, "overview")
+    tasks, due_s = list[attention.Task](), 0.0
+
+    async def fragment() -> str:
+        nonlocal tasks, due_s
+        if time.monotonic() >= due_s:
+            tasks = await attention.find_tasks(console, session)
+            due_s = time.monotonic() + _TASKS_INTERVAL_S
+        return render(request, "cluster.html.j2", screen="overview", **_describe(console) | {"tasks": tasks})
+
+    return await live(request, fragment)
 
 
 def show_cluster(request: Request, console: StaffConsole, screen: str, **context: object) -> Response:
@@ -100,7 +122,9 @@ def _describe(console: StaffConsole) -> dict[str, Any]:
         "in_doubt": count_in_doubt(monitor.nodes),
         "backup_age": describe_backup(monitor.nodes),
         "shipment_age": describe_shipment(monitor.nodes),
-        "warnings": [(text, _without_commands(text)) for text in list_warnings(monitor.nodes)],
+        "is_in_doubt_too_long": is_in_doubt_too_long(monitor.nodes),
+        "warnings": _list_warnings(console),
+        "tasks": None,
         "own_ledgers": {
             node.node: describe_own_ledger(node.counters["own_ledger"])
             for node in leaders(monitor.nodes)
@@ -114,6 +138,15 @@ def _describe(console: StaffConsole) -> dict[str, Any]:
         ],
         "affected": _list_affected(console, now),
     }
+
+
+def _list_warnings(console: StaffConsole) -> list[_Warning]:
+    warnings = []
+    for process, warning in find_warnings(console.monitor.nodes):
+        path = attention.SCREENS.get(warning.code, "")
+        text = warning.text if path and not console.config.demo else f"{process}: {warning.text}"
+        warnings.append(_Warning(text, _without_commands(text), path))
+    return warnings
 
 
 def _without_commands(warning: str) -> str:

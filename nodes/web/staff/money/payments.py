@@ -29,6 +29,7 @@ from nodes.http_server.problems import invalid_request
 from nodes.http_server.statements import RowPages, download_csv
 from nodes.presentation.explain import WITHOUT_PAYER, describe_request_state
 from nodes.web.base.pages import live, page, redirect, render
+from nodes.web.base.periods import read_months
 from nodes.web.base.sessions import CurrentSession, Session
 from nodes.web.base.state import Console, CurrentConsole
 from nodes.web.customers.wallet.account import Day
@@ -36,6 +37,7 @@ from nodes.web.customers.wallet.payment import KINDS, NAMES, OUTCOMES, REASONS
 from nodes.web.staff.people import load_parties
 
 _PAGE_SIZE = 25
+_MONTHS_MAX = 36
 _EXPORT_PAGE_SIZE = 500
 _CSV_HEADER = "time payment_id initiator kind outcome reason payer payee amount currency end_to_end_id memo"
 _CSV_HEADER += " transaction_id original_transaction_id request_id mandate_id request_state stated_amount"
@@ -86,9 +88,11 @@ async def list_payments(
     if is_payment_id(search.q.lower()):
         return redirect(f"/payments/{search.q.lower()}")
     try:
-        return page(request, "payments.html.j2", error="", **await _search_with_names(console, session, search))
+        months = await read_months(console, session, _MONTHS_MAX)
+        found = await _search_with_names(console, session, search)
+        return page(request, "payments.html.j2", error="", **found | {"months": months | found["months"]})
     except (Unavailable, OutcomeUnknown) as error:
-        return page(request, "payments.html.j2", 503, error=error.message, search=search, **NAMES)
+        return page(request, "payments.html.j2", 503, error=error.message, search=search, months={}, **NAMES)
 
 
 @router.get("/live")
@@ -172,6 +176,7 @@ def _filters(console: Console, search: Search) -> dict[str, Any]:
 
 async def _search_with_names(console: Console, session: Session, search: Search) -> dict[str, Any]:
     found = await _search(console, session, search)
+    found["months"] = await read_months(console, session, 1, search.window) if search.window else {}
     return found | {"owners": await load_parties(console, session, found["rows"])}
 
 

@@ -25,6 +25,7 @@ from nodes.presentation.settlement import (
     summary_to_row,
 )
 from nodes.web.base.pages import live, load_page, page, render, toast
+from nodes.web.base.periods import name_window
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.staff.state import CurrentStaffConsole, StaffConsole
 from nodes.wire.codec import positions_from_proto
@@ -69,7 +70,9 @@ async def _read_summary(console: StaffConsole, session: Session, before: int) ->
     return {
         "before": before,
         "counters": console.monitor.gateway,
-        "windows": [*map(summary_to_json, listed.windows)],
+        "windows": [
+            summary_to_json(each) | {"name": name_window(console.config, each)} for each in listed.windows
+        ],
     }
 
 
@@ -161,7 +164,7 @@ async def window(
         stalls = await _read_stalls(console, session, number, deadlines.slow_call_s)
     except (Unavailable, DeadlineExceeded):  # The banks must be able to settle without the stalls' figures.
         stalls = None
-    report = report_to_json(found.window, found.balances)
+    report = report_to_json(found.window, found.balances) | {"name": name_window(console.config, found.window)}
     return page(request, "settlement_window.html.j2", window=report, stalls=stalls)
 
 

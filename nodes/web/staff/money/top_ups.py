@@ -138,7 +138,9 @@ async def _run_batch(request: Request, console: Console, session: Session) -> Re
         raise InvalidArgument("give the list a name")
     (_, content), currency = (await _read_files(form))[0], console.config.currency
     # Excel saves in this encoding unless it is told to use UTF-8, and the preview would reveal a wrong guess.
-    file = await asyncio.to_thread(read_funding_file, content, kind, currency, reason, encoding="windows-1252")
+    file = await asyncio.to_thread(
+        read_funding_file, content, kind, currency, reason, banks=console.config.banks, encoding="windows-1252"
+    )
     if file.errors:
         return page(request, "top_ups_list.html.j2", 400, errors=file.errors)
     batch = funding_pb2.FundingBatch(kind=TransactionKind.ValueType(kind), key=payment_id_from_key(name))
