@@ -8,6 +8,7 @@ Source: RFC 3207; RFC 8314.
 import asyncio
 import re
 import ssl
+from contextlib import closing
 from dataclasses import dataclass, fields
 from pathlib import Path
 
@@ -120,6 +121,15 @@ class MailSettings:
                 raise self.explain(error) from error
             raise
         return connection
+
+    async def check(self) -> None:
+        """Log in and name the sender, but send nothing. Raises `MailError`."""
+        with closing(await self.connect()) as connection:
+            try:
+                await connection.mail(self.sender)
+                await connection.quit()
+            except (aiosmtplib.SMTPException, OSError) as error:
+                raise self.explain(error) from error
 
     def explain(self, error: Exception) -> MailError:
         """Describe a failure. The server's own words are left out, because they could quote a mail's link."""

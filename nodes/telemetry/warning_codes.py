@@ -39,6 +39,8 @@ class WarningCode(StrEnum):
     PAYOUT_OVERDUE = auto()
     PAYOUT_UNRESOLVED = auto()
     PAYOUT_MISMATCH = auto()
+    MAIL_FAILING = auto()
+    MAIL_UNCONFIRMED = auto()
     COMMIT_LOG_BEHIND = auto()
     COMMIT_LOG_HUNG = auto()
     COMMIT_LOG_UNWRITABLE = auto()

@@ -30,6 +30,7 @@ from nodes.core.process_names import CONSOLE, GATEWAY
 from nodes.core.roles import Role
 from nodes.core.users.providers import VERIFIABLE_CLAIMS, FreshLogin, Provider
 from nodes.health.status import find_warnings, format_age, is_down, is_gateway_serving, list_warnings
+from nodes.security.mail_server import MailError
 from nodes.security.provider_check import Finding, check_provider
 from nodes.storage.commit_log import list_set_aside
 from nodes.storage.errors import DatabaseError
@@ -131,6 +132,8 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
         checks["operator"] = _check_operator
         checks = {name: checks[name] for name in own} | {"nodes": _check_deployment}
     checks |= {"passkeys": _check_passkeys, "proxy": _check_proxy, "providers": _check_providers}
+    if not config.is_operator_copy:  # which does not contain the password
+        checks["mail"] = _check_mail
     for name, check in checks.items():
         try:
             yield from check(config)
@@ -257,6 +260,16 @@ def _check_alerts(config: ClusterConfig) -> Iterator[CheckResult]:
     elif not (config.demo or config.is_test):
         advice = "add `alerts: {}` to cluster.yaml, as docs/how-to/operations.md#send-alerts describes"
         yield CheckResult("alerts", "warn", "the supervisor sends no alerts", advice)
+
+
+def _check_mail(config: ClusterConfig) -> Iterator[CheckResult]:
+    if mail := config.mail_settings:
+        try:
+            asyncio.run(mail.check())
+        except MailError as error:
+            yield _from_message("mail", "fail", str(error))
+        else:
+            yield CheckResult("mail", "ok", f"{mail.server} accepts the login and {mail.sender} from this host")
 
 
 def _check_leftovers(config: ClusterConfig) -> Iterator[CheckResult]:

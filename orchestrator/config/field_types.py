@@ -137,6 +137,15 @@ def validate_secret_path(value: object) -> object:
     return validate_path(value)
 
 
+def parse_language(text: str) -> str:
+    """Accept the tag of a language in which the gateway can write mail."""
+    from nodes.presentation.mails import list_languages  # slow to import
+
+    if text.lower() not in list_languages():
+        raise ValueError(f"must be one of {', '.join(list_languages())}")
+    return text.lower()
+
+
 def parse_pain_version(value: object) -> str:
     """Return a version of pain.001 with two digits, even if YAML has read it as a number."""
     if (version := str(value).zfill(2)) not in PAIN_VERSIONS:

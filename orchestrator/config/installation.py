@@ -10,7 +10,14 @@ from nodes.common.errors import CommandError, ConfigError
 from orchestrator.config import alert_urls, offsite_address
 from orchestrator.config.cluster_yaml import parse_config
 from orchestrator.config.paths import CONFIG_NAME, create_files
-from orchestrator.config.schema import AlertsConfig, ApiConfig, BackupsConfig, ConsoleConfig, GatewayConfig
+from orchestrator.config.schema import (
+    AlertsConfig,
+    ApiConfig,
+    BackupsConfig,
+    ConsoleConfig,
+    GatewayConfig,
+    MailConfig,
+)
 
 _FIRST_BANK_PORT = 60051
 _STAFF_ADDRESS = "localhost:5081"
@@ -46,12 +53,14 @@ class Installation:
     iban: str | None = None
     account_holder: str | None = None
     top_up_text: str | None = None
+    mail_server: str | None = None
+    mail_sender: str | None = None
     help_url: str | None
     imprint_url: str | None
     privacy_url: str | None
 
     def write(self, root: Path) -> list[Path]:
-        """Write cluster.yaml, an empty users.json and a file for alert URLs into ``root``. Return their paths.
+        """Write cluster.yaml, an empty users.json and the files for secrets into ``root``. Return their paths.
 
         Raises `CommandError` and writes nothing if a choice is invalid, or if any of the files exists.
         """
@@ -69,10 +78,13 @@ class Installation:
         if problems:
             raise CommandError("\n".join([*dict.fromkeys(problems), "nothing was written"]))
         files = {CONFIG_NAME: text, "users.json": '{"users": []}\n', _ALERT_URLS: alert_urls.TEMPLATE}
+        if self.mail_server is not None:
+            files[str(MailConfig.model_fields["password_file"].default)] = ""
         return create_files(root, files)
 
     def _settings(self) -> dict[str, object]:
         bank_settings = self._given("ceiling", "net_debit_cap", "iban", "account_holder", "top_up_text")
+        mail = {key.removeprefix("mail_"): text for key, text in self._given("mail_server", "mail_sender").items()}
         return {
             "operator": self._given("name", "help_url", "imprint_url", "privacy_url"),
             **self._given("currency", "time_zone"),
@@ -85,6 +97,7 @@ class Installation:
                 **self._given("offsite"),
             },
             "alerts": {"urls_file": _ALERT_URLS},
+            **({"mail": mail} if mail else {}),
             "gateway": {"address": GatewayConfig().address, **self._given("commit_log")},
             "banks": {
                 bank: {"address": f"localhost:{port}", **bank_settings}
@@ -121,5 +134,5 @@ def _explain_offsite(setting: str) -> str:
 
 def _option_for(key: str) -> str:
     """Return the option that supplied a key such as ``banks.UNI.ceiling``. Only banks' names become keys."""
-    name = "backup_directory" if key == "backups.directory" else key.rpartition(".")[2]
+    name = "backup_directory" if key == "backups.directory" else key.replace("mail.", "mail_").rpartition(".")[2]
     return f"--{name.replace('_', '-')}" if name in {field.name for field in fields(Installation)} else "--bank"

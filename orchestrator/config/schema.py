@@ -45,6 +45,7 @@ from orchestrator.config.field_types import (
     parse_count,
     parse_database,
     parse_idle_timeout,
+    parse_language,
     parse_listen,
     parse_long_duration,
     parse_network,
@@ -762,7 +763,7 @@ class MailConfig(Section):
     """The path of a PEM file with the CA certificates that verify the mail server. By default, the host's CAs
     verify it.
     """
-    language: str = "en"
+    language: Annotated[str, AfterValidator(parse_language)] = "en"
     """The language of mail to members whose own language is not known, such as `de`. The default is `en`."""
     per_minute: Annotated[int, BeforeValidator(parse_count)] = PER_MINUTE_DEFAULT
     """The maximum number of mails that the gateway sends in a minute. The default is `30`."""

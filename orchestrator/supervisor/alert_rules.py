@@ -43,6 +43,8 @@ _WORDING: dict[str, tuple[str, str]] = {
     WarningCode.PAYOUT_OVERDUE: ("a payout has been open for a week", "Open Payouts in the console."),
     WarningCode.PAYOUT_UNRESOLVED: ("a payout has come back, or is in doubt", "Open Payouts in the console."),
     WarningCode.PAYOUT_MISMATCH: ("a statement contradicts a payout", "Open Top-ups in the console at once."),
+    WarningCode.MAIL_FAILING: ("mail to members cannot be sent", "Run `cluster doctor`."),
+    WarningCode.MAIL_UNCONFIRMED: ("mail to members awaits your confirmation", "Run `cluster apply`."),
     WarningCode.DISK_FILLING: ("a disk will soon be full", "Enlarge that disk, or move something off it."),
     WarningCode.PUBLIC_URL_FAILING: ("a public URL does not work", "Check the reverse proxy and its certificate."),
     WarningCode.PUBLIC_CERTIFICATE_EXPIRING: ("a public certificate expires soon", "Renew it."),

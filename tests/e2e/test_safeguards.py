@@ -225,7 +225,8 @@ def list_keys(settings, prefix=""):
 def test_every_option_setting_job_and_file_of_init_has_a_test_in_ci(campus):
     for_demos = {"folder", "--free-ports", "--replicated", "--own-ledger", "--no-web", "--output"}
     for_one_bank = {"--iban", "--account-holder"}  # test_bank_statements.py passes these.
-    options = {max(parameter.opts, key=len) for parameter in init.params} - for_demos - for_one_bank
+    for_mail = {"--mail-server", "--mail-sender"}  # test_mail_server.py passes these.
+    options = {max(parameter.opts, key=len) for parameter in init.params} - for_demos - for_one_bank - for_mail
     assert options == campus.options.keys(), "pass each new option in `Campus`, with a value that is no default"
 
     found = {*list_keys(campus.written), *(f"job:{job.name}" for job in make_plan(campus.handle.config).jobs)}

@@ -1,4 +1,4 @@
-"""Updates the catalogues of the customers' pages from the source code or, with --check, reports their problems."""
+"""Updates the catalogues of the customers' pages and mails or, with --check, reports their problems."""
 
 import re
 import sys
@@ -14,6 +14,7 @@ from babel.messages.pofile import read_po, write_po
 from jinja2 import nodes
 
 from interbank.models import REASON_TEXTS
+from nodes.presentation import mails
 from nodes.web.base.i18n import LOCALES_FOLDER
 
 CUSTOMER_PAGES = LOCALES_FOLDER.parent, LOCALES_FOLDER.parents[1] / "customers"
@@ -45,6 +46,14 @@ def extract() -> Catalog:
                 source.add(message, context=context)
     for text in REASON_TEXTS.values():
         source.add(text)
+    return source
+
+
+def extract_mails() -> Catalog:
+    """Return the messages of the mails, which have their own catalogues because the gateway sends them."""
+    source = Catalog()
+    for _line, message, _comments, _context in extract_from_file("python", mails.__file__):
+        source.add(message)
     return source
 
 
@@ -118,9 +127,9 @@ def _constants(node: nodes.Node) -> Iterator[str]:
 
 def main() -> None:
     """Exit with the list of problems, if there are any."""
-    source, problems = extract(), []
-    for path in sorted(LOCALES_FOLDER.glob("*.po")):
-        catalogue = updated(path, source)
+    sources, problems = {LOCALES_FOLDER: extract(), mails.LOCALES_FOLDER: extract_mails()}, []
+    for path in sorted(path for folder in sources for path in folder.glob("*.po")):
+        catalogue = updated(path, sources[path.parent])
         if "--check" not in sys.argv:
             path.write_bytes(serialize(catalogue))
         elif path.read_bytes() != serialize(catalogue):

@@ -6,18 +6,16 @@ memory when this module is imported. See docs/how-to/console.md.
 
 import re
 from contextvars import ContextVar
-from gettext import GNUTranslations, NullTranslations
-from io import BytesIO
 from pathlib import Path
 
 from babel import Locale
-from babel.messages.mofile import write_mo
-from babel.messages.pofile import read_po
 from starlette.datastructures import Headers, MutableHeaders
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from nodes.presentation.catalogues import ENGLISH as ENGLISH  # noqa: PLC0414 - the pages import it from here
+from nodes.presentation.catalogues import load_catalogues
+
 LOCALES_FOLDER = Path(__file__).parent / "locales"
-ENGLISH = Locale("en")
 
 current_locale = ContextVar("current_locale", default=ENGLISH)
 """The locale of the current request. An event stream inherits the locale of the request that opened it."""
@@ -31,15 +29,7 @@ def language_tag(locale: Locale) -> str:
     return str(locale).replace("_", "-")
 
 
-def _compile(path: Path) -> NullTranslations:
-    compiled = BytesIO()
-    write_mo(compiled, read_po(BytesIO(path.read_bytes())))
-    return GNUTranslations(BytesIO(compiled.getvalue()))
-
-
-_CATALOGUES = {ENGLISH: NullTranslations()} | {
-    Locale.parse(path.stem): _compile(path) for path in sorted(LOCALES_FOLDER.glob("*.po"))
-}
+_CATALOGUES = load_catalogues(LOCALES_FOLDER)
 _LOCALES = {language_tag(locale).lower(): locale for locale in _CATALOGUES}
 
 

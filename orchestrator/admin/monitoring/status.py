@@ -149,6 +149,8 @@ def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
             WarningCode.COMMIT_LOG_BEHIND,
             WarningCode.TRANSACTION_LOG_BEHIND,
             *REAL_MONEY_WARNINGS,
+            WarningCode.MAIL_FAILING,
+            WarningCode.MAIL_UNCONFIRMED,
             WarningCode.ALERTS_FAILING,
             WarningCode.HEARTBEAT_FAILING,
             *_INSPECTION_WARNINGS,
