@@ -48,14 +48,11 @@ class Access:
         devices: DeviceTokens,
         default_limits: UserLimits = NO_LIMITS,
         proxy: Proxy | None = None,
-        has_mail: bool = False,
         clock: Callable[[], float] = clock.now_s,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self.registry = registry
         self.currency = currency
-        self.has_mail = has_mail
-        """Whether ordinary members receive their links by mail."""
         self.default_limits = default_limits
         # Authenticating a read can write, which must neither wait in the reader's queue nor be refused.
         query = engine.query_at_once

@@ -3,6 +3,7 @@
 A mail contains no text that a member or an operator has chosen, such as a display name, except the login name.
 """
 
+import re
 from functools import cache
 from gettext import NullTranslations
 from pathlib import Path
@@ -71,11 +72,11 @@ def write_mail(kind: str, language: str, *, service: str, user: str, link: str =
             if_not_you,
         ),
     }[kind]
-    values = {"service": service, "user": _unlink(user), "link": link}
-    body = "\n\n".join([*paragraphs, _("Your login name: %(user)s")])
-    return MailText(subject % values, f"{body % values}\n")
+    values = {"service": _unlink(service), "user": _unlink(user), "link": link}
+    body = "\n\n".join([*paragraphs, _("Your user name: %(user)s")])
+    return MailText(subject % (values | {"service": service}), f"{body % values}\n")
 
 
-def _unlink(user: str) -> str:
-    """Keep a mail program from turning a login name such as ``evil.example`` into a link."""
-    return user.replace(".", "\N{ZERO WIDTH SPACE}.\N{ZERO WIDTH SPACE}")
+def _unlink(text: str) -> str:
+    """Keep a mail program from turning a name such as ``evil.example`` or ``https://evil`` into a link."""
+    return re.sub(r"\.(?=\w)|:(?=/)", "\N{ZERO WIDTH SPACE}\\g<0>", text)

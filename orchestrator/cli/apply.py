@@ -1,5 +1,6 @@
 """`cluster apply`: send the users and banks in the configuration files to the running gateway."""
 
+import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -15,6 +16,7 @@ from orchestrator.output.errors import OUTCOME_UNKNOWN
 if TYPE_CHECKING:
     from interbank.v1.admin_pb2 import AppliedChange
     from orchestrator.admin.registry.apply import Applied
+    from orchestrator.config.topology import ClusterConfig
 
 _CHANGES_SHOWN = 50
 _START_TIMEOUT_S = 30.0
@@ -27,6 +29,11 @@ _START_TIMEOUT_S = 30.0
     "--add-only",
     is_flag=True,
     help="Change no existing user, as in `cluster up`: apply cluster.yaml, and add the new users and accounts.",
+)
+@click.option(
+    "--trust-addresses",
+    is_flag=True,
+    help="Do not ask before existing email addresses become credentials. `--yes` does not imply this.",
 )
 @click.option(
     "--first-start",
@@ -51,6 +58,7 @@ def apply(
     dry_run: bool,
     yes: bool,
     add_only: bool,
+    trust_addresses: bool,
     backups: Path | None,
     start_id: str,
     actor: str,
@@ -94,6 +102,8 @@ def apply(
         else:
             confirm: Confirm | None = None if add_only or start_id else (lambda _: None) if yes else _ask
             applied = apply_declarations(config, actor, dry_run=dry_run, start_id=start_id, confirm=confirm)
+            if not start_id:
+                applied = offer_mail(config, actor, applied, is_agreed=trust_addresses, dry_run=dry_run)
     except (Unavailable, OutcomeUnknown, SnapshotExpired, TlsError) as cause:  # the third: ABORTED
         message = f"{cause}; the files may not have been applied, so run `cluster apply` again"
         error = click.ClickException(message if is_running(config) else f"{message}, after `cluster up`")
@@ -128,6 +138,27 @@ def _ask(plan: "Applied") -> None:
     except click.Abort:
         click.echo(err=True)
     raise click.ClickException("nothing was changed: confirm with --yes, or pass --add-only to change no user")
+
+
+def offer_mail(
+    config: "ClusterConfig", actor: str, applied: "Applied", *, is_agreed: bool = False, dry_run: bool = False
+) -> "Applied":
+    """Ask at a terminal whether existing addresses may become credentials, and add the outcome to ``applied``."""
+    from orchestrator.admin.registry.apply import trust_addresses
+
+    if not applied.untrusted_addresses:
+        return applied
+    text = (
+        f"Existing email addresses that become credentials with `mail`: {applied.untrusted_addresses:,}. Whoever"
+        " reads a member's mailbox can then take over that wallet."
+    )
+    if not (is_agreed or dry_run) and sys.stdin.isatty() and sys.stderr.isatty():
+        with suppress(click.Abort):
+            is_agreed = click.confirm(f"{text} Do you trust these addresses?", err=True)
+    if is_agreed and not dry_run:
+        return applied._replace(changes=[*applied.changes, *trust_addresses(config, actor)])
+    note = f"{text} No link is mailed until you run `cluster apply --add-only --trust-addresses`."
+    return applied._replace(notes=[*applied.notes, note])
 
 
 def _resume_rejected_start(folder: ClusterFolder) -> None:

@@ -44,6 +44,7 @@ _WORDING: dict[str, tuple[str, str]] = {
     WarningCode.PAYOUT_UNRESOLVED: ("a payout has come back, or is in doubt", "Open Payouts in the console."),
     WarningCode.PAYOUT_MISMATCH: ("a statement contradicts a payout", "Open Top-ups in the console at once."),
     WarningCode.MAIL_FAILING: ("mail to members cannot be sent", "Run `cluster doctor`."),
+    WarningCode.MAIL_REJECTED: ("a member's address was rejected", "Correct it on the member's page."),
     WarningCode.MAIL_UNCONFIRMED: ("mail to members awaits your confirmation", "Run `cluster apply`."),
     WarningCode.DISK_FILLING: ("a disk will soon be full", "Enlarge that disk, or move something off it."),
     WarningCode.PUBLIC_URL_FAILING: ("a public URL does not work", "Check the reverse proxy and its certificate."),

@@ -817,6 +817,7 @@ class ApplyBanksRequest(google.protobuf.message.Message):
     START_ID_FIELD_NUMBER: builtins.int
     PROVIDERS_FIELD_NUMBER: builtins.int
     SECOND_APPROVER_FIELD_NUMBER: builtins.int
+    TRUST_ADDRESSES_FIELD_NUMBER: builtins.int
     currency: builtins.str
     """The currency of all amounts, as an ISO 4217 code such as `INR`. It must match the currency that the gateway
     was started with, and cannot change once accounts exist.
@@ -832,6 +833,10 @@ class ApplyBanksRequest(google.protobuf.message.Message):
     second_approver: builtins.bool
     """Whether changes that operators make at the web console need approval by a second operator (see
     `ProposalService`). If it is not set, the current setting is kept.
+    """
+    trust_addresses: builtins.bool
+    """If true, the email addresses that users already have become credentials. A gateway that is newly started with
+    a mail server mails no link until then, unless there are no such addresses.
     """
     @property
     def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___DeclaredBank]:
@@ -855,9 +860,10 @@ class ApplyBanksRequest(google.protobuf.message.Message):
         start_id: builtins.str = ...,
         providers: collections.abc.Iterable[Global___DeclaredProvider] | None = ...,
         second_approver: builtins.bool | None = ...,
+        trust_addresses: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_second_approver", b"_second_approver", "second_approver", b"second_approver"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_second_approver", b"_second_approver", "actor", b"actor", "banks", b"banks", "currency", b"currency", "dry_run", b"dry_run", "providers", b"providers", "second_approver", b"second_approver", "start_id", b"start_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_second_approver", b"_second_approver", "actor", b"actor", "banks", b"banks", "currency", b"currency", "dry_run", b"dry_run", "providers", b"providers", "second_approver", b"second_approver", "start_id", b"start_id", "trust_addresses", b"trust_addresses"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_second_approver", b"_second_approver"]) -> typing.Literal["second_approver"] | None: ...
 
 Global___ApplyBanksRequest: typing_extensions.TypeAlias = ApplyBanksRequest
@@ -875,6 +881,7 @@ class ApplyBanksResponse(google.protobuf.message.Message):
     SECOND_APPROVER_FIELD_NUMBER: builtins.int
     HAS_PROVIDER_OPTIONS_FIELD_NUMBER: builtins.int
     RETIRED_BANKS_FIELD_NUMBER: builtins.int
+    UNTRUSTED_ADDRESSES_FIELD_NUMBER: builtins.int
     users_digest: builtins.str
     """The digest of the last `users.json` that was applied completely. It is empty if there is none."""
     accounts_opening: builtins.int
@@ -885,6 +892,8 @@ class ApplyBanksResponse(google.protobuf.message.Message):
     """True if the gateway supports the `DeclaredProvider` fields `discovery_url`, `scopes`, `subject_claim`,
     `assume_verified`, `fresh_login` and `bypass_proxy`. It is always true.
     """
+    untrusted_addresses: builtins.int
+    """The number of email addresses that await `trust_addresses`."""
     @property
     def changes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___AppliedChange]:
         """The changes that the call made to banks, providers and settings, or would make in a dry run."""
@@ -909,8 +918,9 @@ class ApplyBanksResponse(google.protobuf.message.Message):
         second_approver: builtins.bool = ...,
         has_provider_options: builtins.bool = ...,
         retired_banks: collections.abc.Iterable[builtins.str] | None = ...,
+        untrusted_addresses: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accounts_opening", b"accounts_opening", "changes", b"changes", "has_provider_options", b"has_provider_options", "notes", b"notes", "retired_banks", b"retired_banks", "second_approver", b"second_approver", "users_digest", b"users_digest"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts_opening", b"accounts_opening", "changes", b"changes", "has_provider_options", b"has_provider_options", "notes", b"notes", "retired_banks", b"retired_banks", "second_approver", b"second_approver", "untrusted_addresses", b"untrusted_addresses", "users_digest", b"users_digest"]) -> None: ...
 
 Global___ApplyBanksResponse: typing_extensions.TypeAlias = ApplyBanksResponse
 

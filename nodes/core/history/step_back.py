@@ -227,4 +227,5 @@ def take_settings_back(then: RegistryChange, now: RegistryChange) -> RegistryCha
         providers=tuple(provider for provider in then.providers if provider in now.providers),
         second_approver=then.second_approver or now.second_approver,
         retired=now.retired,
+        trusts_addresses=then.trusts_addresses and now.trusts_addresses,
     )

@@ -272,6 +272,8 @@ class RegistryChange(Record, frozen=True):
     """Whether operators at the console need a second approver from now on. It is set together with ``banks``."""
     retired: tuple[str, ...] = ()
     """The names of all banks that have left the cluster for good. It is set together with ``banks``."""
+    trusts_addresses: bool = False
+    """Whether the administrator has made the members' addresses credentials. It is set together with ``banks``."""
 
     @property
     def action(self) -> str:

@@ -20,7 +20,7 @@ class GatewayStatusReporter:
     engine: PaymentEngine
     balance_monitor: BalanceMonitor
     describe_access: Callable[[pb.GetStatusResponse], None] = lambda _: None
-    list_books_warnings: Callable[[], Iterable[NodeWarning]] = tuple
+    list_task_warnings: Callable[[], Iterable[NodeWarning]] = tuple
     is_ready: bool = False
 
     def describe(self, status: pb.GetStatusResponse) -> None:
@@ -70,7 +70,7 @@ class GatewayStatusReporter:
             )
         gateway.diverged_banks.extend(each.name for each in connections if each.divergence)
         self.describe_access(status)
-        for warning in self.list_books_warnings():
+        for warning in self.list_task_warnings():
             add_warning(status, warning.code, warning.text, warning.subject)
 
     def _describe_conflicts(self, status: pb.GetStatusResponse) -> None:

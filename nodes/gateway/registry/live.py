@@ -54,7 +54,9 @@ class LiveRegistry:
         is_sandbox: bool = False,
         mail_secret: bytes = b"",
     ) -> None:
-        self.has_mail = bool(mail_secret)
+        self.has_mail_server = self.has_mail = bool(mail_secret)
+        """``has_mail`` is false while addresses that were mere labels await the administrator's trust."""
+        self.trusts_addresses = False
         self.mail_queued = asyncio.Event()
         """It is set whenever a mail has been queued. The sender clears it."""
         self._mail_key = hmac.digest(mail_secret, b"interbank mailed links", "sha256")
@@ -83,6 +85,8 @@ class LiveRegistry:
             self.banks, self.currency = {bank.name: bank for bank in change.banks or ()}, change.currency
             self.providers = {provider.name: provider for provider in change.providers}
             self.second_approver, self.retired = change.second_approver, change.retired
+            self.trusts_addresses = change.trusts_addresses
+            self.has_mail = self.has_mail_server and (self.trusts_addresses or not await reader.count_addresses())
             self.is_open = not self._start_id or bool(await reader.note(start_note(self._start_id)))
             self.audit.mark_served()
 
@@ -226,6 +230,9 @@ class LiveRegistry:
         if change.second_approver != self.second_approver:
             setting = describe_second_approver(is_required=change.second_approver)
             self.audit.record(caller, "change_second_approver", change=setting, actor=change.actor)
+        if change.trusts_addresses != self.trusts_addresses:
+            setting = describe_mail(is_on=change.trusts_addresses)
+            self.audit.record(caller, "change_mail", change=setting, actor=change.actor)
         await store_registry_change(state.store, state.chain, replace(change, at_us=clock.now_us()))
 
 
@@ -252,6 +259,11 @@ async def check_names(
         names = MerchantNames({**stored, **merchants})
         names.require_unique(user for user, new in merchants.items() if takes_new_name(stored.get(user), new))
         refuse_merchant_names(display_names, names)
+
+
+def describe_mail(*, is_on: bool) -> str:
+    """Describe a change of `RegistryChange.trusts_addresses`."""
+    return "members' addresses are now credentials" if is_on else "links are no longer mailed"
 
 
 def describe_second_approver(*, is_required: bool) -> str:

@@ -77,4 +77,7 @@ def with_trimmed_fields(app: ASGIApp) -> ASGIApp:
 def _trim(encoded: bytes) -> bytes:
     fields = parse_qsl(encoded.decode("latin-1"), keep_blank_values=True)
     trimmed = [(name, text if name in _PASSWORD_FIELDS else text.strip(_PADDING)) for name, text in fields]
-    return urlencode(trimmed).encode()
+    # Our mails put a zero-width space before each dot of a user name, which would otherwise become a link.
+    return urlencode(
+        [(name, text.replace("\u200b.", ".") if name == "user" else text) for name, text in trimmed]
+    ).encode()

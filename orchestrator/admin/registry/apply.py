@@ -51,6 +51,8 @@ class Applied(NamedTuple):
     unapplied: str = ""
     """A line that reports the edits of users.json that adding alone does not apply, if there are any."""
     may_refuse_accounts: bool = False
+    untrusted_addresses: int = 0
+    """The number of existing email addresses for whose sake no link is mailed yet. See `trust_addresses`."""
 
 
 Confirm = Callable[[Applied], None]
@@ -114,7 +116,16 @@ def apply_declarations(
             with suppress(SupervisorNotRunning, SupervisorTimeout, CommandError):  # It would notice a bit later.
                 send_command(config.folder.control_socket, {"do": "applied"})
         notes += response.notes if dry_run else _wait_for_accounts(gateway, banks)
-    return Applied([*users.changes, *response.changes], notes + users.notes, users.unapplied)
+    applied = Applied([*users.changes, *response.changes], notes + users.notes, users.unapplied)
+    return applied._replace(untrusted_addresses=response.untrusted_addresses)
+
+
+def trust_addresses(config: ClusterConfig, actor: str) -> list[pb.AppliedChange]:
+    """Make the existing email addresses credentials, and return the changes. Raises as `apply_declarations`."""
+    request = declare_settings(config, actor)
+    request.trust_addresses, request.dry_run = True, False
+    with connect_gateway(config) as gateway:
+        return list(gateway.apply_banks(request).changes)
 
 
 def declare_settings(config: ClusterConfig, actor: str, starting: Collection[str] = ()) -> pb.ApplyBanksRequest:

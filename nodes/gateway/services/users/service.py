@@ -50,6 +50,7 @@ from nodes.gateway.registry.idempotency import KeyedRequest, KeyUse, check_key
 from nodes.gateway.registry.live import (
     changed_merchants,
     check_names,
+    describe_mail,
     describe_second_approver,
     secret_note,
     start_note,
@@ -221,6 +222,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                 response.changes.add(
                     name="second approver", description=describe_second_approver(is_required=is_required)
                 )
+            trusts_addresses = await self._plan_mail(state, request, response)
             if request.dry_run:
                 response.notes.extend(warning.text for warning in self._access.opener.warnings())
                 response.accounts_opening = self._access.opener.remaining
@@ -249,6 +251,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                     providers=(*providers.values(),),
                     second_approver=is_required,
                     retired=registry.retired,
+                    trusts_addresses=trusts_addresses,
                 )
                 await registry.commit_banks(state, caller, change, descriptions)
             if request.start_id:
@@ -257,6 +260,18 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             return response
 
         return await self._query(apply)
+
+    async def _plan_mail(
+        self, state: GatewayState, request: pb.ApplyBanksRequest, response: pb.ApplyBanksResponse
+    ) -> bool:
+        """Return whether the members' addresses are credentials after an apply, and say so in ``response``."""
+        registry = self._registry
+        is_on = registry.has_mail or (registry.has_mail_server and request.trust_addresses)
+        if is_on != registry.trusts_addresses:
+            response.changes.add(name="mail", description=describe_mail(is_on=is_on))
+        if registry.has_mail_server and not is_on:
+            response.untrusted_addresses = await state.store.registry.count_addresses()
+        return is_on
 
     async def RetireBank(self, request: pb.RetireBankRequest, context: Context) -> pb.RetireBankResponse:
         """Retire a bank, or return everything that prevents its retirement."""

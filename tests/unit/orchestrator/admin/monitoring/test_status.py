@@ -402,7 +402,7 @@ def test_every_warning_fails_status_and_only_those_about_the_nodes_fail_a_start(
         0
         if code in ("commit_log_behind", "transaction_log_behind")
         or code in ("settings_differ", "restart_needed", "start_would_fail", "check_failed", "disk_filling")
-        or code.startswith(("public_", "provider_", "passkeys_"))
+        or code.startswith(("public_", "provider_", "passkeys_", "mail_"))
         or code.startswith(
             ("backup_", "audit_", "rehearsal_", "alerts_", "heartbeat_", "shipment_", "saved_keys_")
         )
