@@ -272,6 +272,29 @@ def test_the_owner_sells_on_the_same_screen_even_without_scripts(cluster, open_p
     check_screen(stall, "new", "sale-10-owner")
 
 
+@pytest.mark.parametrize("is_till", [True, False], ids=["a till", "the owner"])
+def test_a_seller_sees_that_a_payer_was_declined_and_the_code_can_still_be_paid(
+    cluster, open_page, stall, is_till
+):
+    seller = pair_till(cluster, open_page, stall, "Ida") if is_till else stall
+    with cluster.client("shop") as shop:
+        payer = open_page(cluster, "bob", sell(seller, shop, "9000"), **PHONE)
+        expect(seller.locator("#declined")).to_have_count(0)
+        payer.locator("[name=bank][value=HDFC]").check()
+        payer.locator(".approval .primary").click()
+        expect(payer.locator(".notice.red")).to_be_visible()
+        expect(payer.locator("#top-up")).to_have_count(0)  # This bank has no instructions for top-ups.
+        expect(seller.locator("#declined")).to_be_visible()
+        check_screen(seller, "open", "sale-11-declined")
+        assert "bob" not in seller.locator("#screen").inner_text().lower()
+        cluster.run("account", "deposit", "bob@HDFC", "9000", f"--id=cash-{is_till}", "--reason=cash")
+        payer.locator(".approval .primary").click()
+        check_screen(seller, "paid", "sale-12-paid-after-all")
+        button(seller, "Nächster Verkauf").click()
+        sell(seller, shop, "1")
+        expect(seller.locator("#declined")).to_have_count(0)
+
+
 def test_the_requests_screen_notices_that_a_new_request_was_paid(cluster, stall):
     stall.goto("/account/requests")
     stall.locator("[name=amount]").fill("7")

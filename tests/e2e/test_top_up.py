@@ -50,6 +50,13 @@ def test_a_member_sees_the_iban_of_her_own_bank_with_her_reference_and_a_code(cl
     expect(page.locator("#top-up")).to_be_visible()
     check_step(page, "wallet")
 
+    page.goto("/to/shop@HDFC")
+    expect(page.locator("#top-up")).to_have_count(0)
+    page.locator("[name=amount]").fill("90000")
+    page.locator("[name=bank][value=HDFC]").check()
+    page.locator(".approval .primary").click()
+    expect(page.locator("#top-up")).to_be_visible()
+    check_step(page, "declined")
     page.locator("#top-up").click()
     expect(page.get_by_text(TEXT)).to_be_visible()
     check_step(page, "top-up")

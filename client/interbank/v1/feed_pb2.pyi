@@ -705,10 +705,15 @@ class WatchTillResponse(google.protobuf.message.Message):
     SALE_FIELD_NUMBER: builtins.int
     PAYER_NAMES_FIELD_NUMBER: builtins.int
     OWN_TRANSACTION_IDS_FIELD_NUMBER: builtins.int
+    IS_SALE_DECLINED_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name that the owner gave the till."""
     merchant_name: builtins.str
     """The registered name of the merchant."""
+    is_sale_declined: builtins.bool
+    """True if `sale` is still open, and an attempt to pay it has been declined. The response says neither who tried
+    nor why it was declined. The gateway forgets such attempts when it restarts or fails over.
+    """
     @property
     def banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The banks at which the merchant has an account."""
@@ -761,8 +766,9 @@ class WatchTillResponse(google.protobuf.message.Message):
         sale: interbank.v1.checkout_pb2.PaymentRequest | None = ...,
         payer_names: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         own_transaction_ids: collections.abc.Iterable[builtins.str] | None = ...,
+        is_sale_declined: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["sale", b"sale", "shift", b"shift", "shift_started_at", b"shift_started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["banks", b"banks", "merchant_name", b"merchant_name", "name", b"name", "own_transaction_ids", b"own_transaction_ids", "payer_names", b"payer_names", "payments", b"payments", "sale", b"sale", "shift", b"shift", "shift_started_at", b"shift_started_at", "unavailable_banks", b"unavailable_banks"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["banks", b"banks", "is_sale_declined", b"is_sale_declined", "merchant_name", b"merchant_name", "name", b"name", "own_transaction_ids", b"own_transaction_ids", "payer_names", b"payer_names", "payments", b"payments", "sale", b"sale", "shift", b"shift", "shift_started_at", b"shift_started_at", "unavailable_banks", b"unavailable_banks"]) -> None: ...
 
 Global___WatchTillResponse: typing_extensions.TypeAlias = WatchTillResponse

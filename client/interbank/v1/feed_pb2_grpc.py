@@ -143,7 +143,9 @@ class FeedServiceServicer(object):
         """Sends what the calling till may see, at once and after each change. The stream ends with `UNAUTHENTICATED`
         when the till's key is revoked.
 
-        The call fails with `PERMISSION_DENIED` if the caller is not a till, or its owner is no longer a merchant.
+        With `sale_only`, a merchant who is logged in may also call this, to watch one of their own payment requests.
+
+        The call fails with `PERMISSION_DENIED` for any other caller, or if a till's owner is no longer a merchant.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -245,7 +245,9 @@ class FeedServiceStub(typing.Generic[_FeedServiceListEventsType, _FeedServiceWat
     """Sends what the calling till may see, at once and after each change. The stream ends with `UNAUTHENTICATED`
     when the till's key is revoked.
 
-    The call fails with `PERMISSION_DENIED` if the caller is not a till, or its owner is no longer a merchant.
+    With `sale_only`, a merchant who is logged in may also call this, to watch one of their own payment requests.
+
+    The call fails with `PERMISSION_DENIED` for any other caller, or if a till's owner is no longer a merchant.
     """
 
 FeedServiceAsyncStub: typing_extensions.TypeAlias = FeedServiceStub[
@@ -365,7 +367,9 @@ class FeedServiceServicer(metaclass=abc.ABCMeta):
         """Sends what the calling till may see, at once and after each change. The stream ends with `UNAUTHENTICATED`
         when the till's key is revoked.
 
-        The call fails with `PERMISSION_DENIED` if the caller is not a till, or its owner is no longer a merchant.
+        With `sale_only`, a merchant who is logged in may also call this, to watch one of their own payment requests.
+
+        The call fails with `PERMISSION_DENIED` for any other caller, or if a till's owner is no longer a merchant.
         """
 
 def add_FeedServiceServicer_to_server(servicer: FeedServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

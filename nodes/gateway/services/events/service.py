@@ -11,12 +11,14 @@ from contextlib import contextmanager, suppress
 from datetime import tzinfo
 from functools import partial
 
+from cachetools import LRUCache
+
 from interbank.models import EVENT_TYPE_RULE, EVENT_TYPES
 from interbank.v1 import feed_pb2 as pb
 from interbank.v1 import feed_pb2_grpc
 from nodes.common.scheduling.read_scheduler import current_reader
 from nodes.common.tasks import cancel_all
-from nodes.core.models import Decision
+from nodes.core.models import Decision, IdempotencyKey
 from nodes.gateway.auth.authenticator import Authenticator
 from nodes.gateway.auth.subject import require_console, resolve_subject
 from nodes.gateway.engine import PaymentEngine
@@ -39,6 +41,7 @@ _DRAIN_S = 0.2
 _BANK_CHECK_INTERVAL_S = 1.0
 _STREAMS_PER_TILL = 8
 """Every sale wakes each stream, and all tills of a stall read in their owner's queue."""
+_DECLINED_REQUESTS_MAX = 10_000
 _STATEMENTS_PER_CALLER = 8
 """The limit on open statement streams. A stalled stream holds buffers in every process along its path."""
 
@@ -62,14 +65,16 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         self._time_zone = time_zone
         self._registry = registry
         self._sales = DailySales(engine, time_zone)
-        self._read_till = partial(read_till, engine, self._sales, base_url)
+        self._declined = LRUCache[IdempotencyKey, bool](_DECLINED_REQUESTS_MAX)
+        """The requests whose approval was declined lately. The database indexes a decline only for its payer."""
+        self._read_till = partial(read_till, engine, self._sales, self._declined, base_url)
         self._statement_limit = ConcurrencyLimit("statements", per_identity=_STATEMENTS_PER_CALLER)
         self._till_limit = ConcurrencyLimit("streams", per_identity=_STREAMS_PER_TILL)
         self._wakeups: dict[str, set[asyncio.Event]] = {}
         """The events that wake the open streams, each listed under its user and its session's token ID."""
         self._streams: set[asyncio.Task[object]] = set()
         self._is_stopping = False
-        engine.on_decided = self._wake_parties
+        engine.on_decided = self._note_decisions
         authenticator.watch_endings(self._wake)
 
     async def ListEvents(self, request: pb.ListEventsRequest, context: Context) -> pb.ListEventsResponse:
@@ -151,7 +156,7 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         def unavailable(banks: Iterable[str]) -> list[str]:
             return [bank for bank in banks if not self._engine.coordinator.connected.get(bank)]
 
-        slot = self._till_limit.hold(till.api_key_id, "this till")
+        slot = self._till_limit.hold(till.api_key_id or till.token_id, "this till")
         with slot, self._open_stream({till.user, till.token_id}) as wakeup:
             while True:
                 wakeup.clear()
@@ -218,7 +223,10 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         if not await self._engine.query(partial(self._registry.load_enabled, user)):
             raise NotFound("this user is disabled or does not exist")
 
-    def _wake_parties(self, decisions: Collection[Decision]) -> None:
+    def _note_decisions(self, decisions: Collection[Decision]) -> None:
+        for decision in decisions:
+            if not decision.is_committed and (request_key := decision.transaction.request_key):
+                self._declined[request_key] = True
         if self._wakeups:
             self._wake(
                 {each.transaction.payer for each in decisions} | {each.transaction.payee for each in decisions}

@@ -1,14 +1,15 @@
 """Builds everything that a till may see of its stall."""
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 from google.protobuf.field_mask_pb2 import FieldMask
 from msgspec.structs import replace
 
 from interbank.v1 import feed_pb2 as pb
+from interbank.v1.checkout_pb2 import PAYMENT_REQUEST_STATUS_OPEN
 from interbank.v1.payment_pb2 import ListPaymentsRequest
 from nodes.core.kinds import REFUNDABLE
-from nodes.core.models import Decision, Kind
+from nodes.core.models import Decision, IdempotencyKey, Kind
 from nodes.core.roles import Scope
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
@@ -39,27 +40,38 @@ _VISIBLE = FieldMask(
 
 
 async def read_till(
-    engine: PaymentEngine, sales: DailySales, base_url: str, till: Principal, request: pb.WatchTillRequest
+    engine: PaymentEngine,
+    sales: DailySales,
+    declined: Container[IdempotencyKey],
+    base_url: str,
+    till: Principal,
+    request: pb.WatchTillRequest,
 ) -> pb.WatchTillResponse:
-    """Return a till's view, as described in feed.proto, without ``unavailable_banks``. Raises `RpcError`."""
+    """Return a till's view, as described in feed.proto, without ``unavailable_banks``. Raises `RpcError`.
+
+    ``declined`` contains the payment requests that somebody has tried in vain to pay.
+    """
     view, owner, caller = pb.WatchTillResponse(), till.user, current_caller()
 
     async def add_stall(state: GatewayState) -> int:
         user = (await state.store.registry.load_users([owner]))[owner]
-        key = require_own_key(user, till, Scope.TILL)
-        view.name, view.merchant_name = key.name, require_stall_name(user)
+        is_owner = request.sale_only and not till.api_key_id
+        key = None if is_owner else require_own_key(user, till, Scope.TILL)
+        view.name, view.merchant_name = key.name if key else "", require_stall_name(user)
         view.banks.extend(each.bank for each in user.accounts if each.bank not in state.coordinator.retired)
         if request.request_id:
-            sale = sale_id(key.id, payment_id_from_request(request.request_id, "request_id")), owner
+            request_id = payment_id_from_request(request.request_id, "request_id")
+            sale = sale_id(key.id, request_id) if key else request_id, owner
             created = (await state.store.load_decisions([sale])).get(sale)
             if created and created.transaction.kind is Kind.REQUEST:
                 [described] = await describe_requests(state.store, [created], base_url)
                 view.sale.CopyFrom(conceal_payer(caller, described))
+                view.is_sale_declined = described.status == PAYMENT_REQUEST_STATUS_OPEN and sale in declined
                 if request.sale_only and view.sale.payment_transaction_id:
                     paid = (await find_endings(state.store, [sale])).values()
                     view.payer_names.update(await find_merchant_names(state.store, paid, owner))
                     view.payer_names.update(await find_person_names(state.store, paid, owner))
-        return key.created_at_us
+        return key.created_at_us if key else 0
 
     async def choose(_: GatewayStore, read: Sequence[Decision]) -> list[Decision]:
         return [each for each in read if each.transaction.payee == owner != each.transaction.payer]

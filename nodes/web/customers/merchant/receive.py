@@ -4,7 +4,6 @@ For a merchant, the Receive screen is the sale screen (`nodes.web.customers.merc
 list.
 """
 
-from contextlib import suppress
 from typing import Any
 
 from fastapi import APIRouter, Request, Response
@@ -19,7 +18,7 @@ from nodes.common.clock import clock
 from nodes.web.base.pages import page, render
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
-from nodes.web.base.watches import CurrentWatch, Watch
+from nodes.web.base.watches import CurrentWatch
 from nodes.web.customers.merchant import sale
 
 _SALES = pb.PaymentFilter(
@@ -34,23 +33,12 @@ class _Owner(sale.Seller):
 
     path = "/account/receive"
 
-    async def read(self, request_id: str, watch: Watch | None = None) -> WatchTillResponse:
-        view = WatchTillResponse(merchant_name=self.caller.merchant_name)
-        if watch:
-            await watch.expect_event(self.console, self.caller)
-        with suppress(NotFound):
-            view.sale.CopyFrom(await _read_request(self.console, self.caller, request_id))
-        return view
-
     async def read_banks(self, _: WatchTillResponse, /) -> list[str]:
         return await _read_banks(self.console, self.caller)
 
     async def read_payer_name(self, view: WatchTillResponse) -> str:
-        query = pb.ListPaymentsRequest(filter=_SALES, include_merchant_names=True, include_person_names=True)
-        query.filter.request_id = view.sale.transaction_id
-        paid = await self.caller.call(self.console, lambda gateway: gateway.payments.ListPayments, query)
         account = view.sale.payer_account.removesuffix(self.console.config.bank_suffix)
-        return next(iter({**paid.merchant_names, **paid.person_names}.values()), account)
+        return view.payer_names.get(view.sale.payment_transaction_id, account)
 
 
 async def _current_owner(console: CurrentConsole, session: CurrentSession) -> _Owner:

@@ -6,7 +6,7 @@ after a reload, and in a second tab:
 
     state       screen                  the next sale begins
     new         the amount
-    open        the code, and Cancel
+    open        the code, any decline, and Cancel
     paid        the tick                when the seller presses Next sale
     refunded                            at once
     cancelled                           at once, with a notice
@@ -20,21 +20,23 @@ Each form names the sale that its page showed, so a stale page cannot affect a n
 without loading a page, because a browser plays a sound only in a document that has been tapped.
 """
 
+import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing, suppress
 from hashlib import sha256
 from typing import Annotated, Any, NamedTuple, Self
 from uuid import UUID
 
 from fastapi import APIRouter, Depends, Form, Request, Response
 
-from interbank import ClientError, IdempotencyConflict, PermissionDenied, Unauthenticated
+from interbank import ClientError, IdempotencyConflict, PermissionDenied, Unauthenticated, Unavailable
+from interbank.deadlines import deadlines
 from interbank.models import new_payment_id
 from interbank.names import is_payment_id
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
-from interbank.v1.feed_pb2 import WatchTillResponse
+from interbank.v1.feed_pb2 import WatchTillRequest, WatchTillResponse
 from nodes.common.clock import clock
 from nodes.core.models import Reason
 from nodes.core.payment_requests import UNDO_S
@@ -53,6 +55,37 @@ _CODE_LIFETIME_S = 600
 _Field = Annotated[str, Form()]
 
 
+async def read_view(
+    console: Console, caller: Session, query: WatchTillRequest, watch: Watch | None = None
+) -> WatchTillResponse:
+    """Return what a seller may see now, and make ``watch`` expect its next change. Raises `ClientError`."""
+
+    async def follow() -> AsyncGenerator[WatchTillResponse, None]:
+        with console.gateway.connect() as gateway:
+            call = gateway.feed.WatchTill(query, metadata=caller.metadata)
+            try:
+                async for view in call:
+                    yield view
+            finally:
+                call.cancel()
+
+    async def wait_for_change() -> None:
+        async with aclosing(views):
+            await anext(views)
+
+    views = follow()
+    try:
+        async with asyncio.timeout(deadlines.call_s):
+            view = await anext(views)
+    except TimeoutError:
+        raise Unavailable("the service did not respond in time") from None
+    if watch:
+        watch.expect(wait_for_change())
+    else:
+        await views.aclose()
+    return view
+
+
 class Seller(ABC):
     """Reads sales with the credentials of whoever uses the screen at ``path``. Methods raise `ClientError`."""
 
@@ -62,9 +95,10 @@ class Seller(ABC):
         self.console, self.caller = console, caller
         self.cookie_name = cookie_jar.flow_cookie_name("sale", f"{self.path} {caller.user}")
 
-    @abstractmethod
     async def read(self, request_id: str, watch: Watch | None = None) -> WatchTillResponse:
         """Return the stall's name and the sale, if it exists, and make ``watch`` expect their next change."""
+        query = WatchTillRequest(request_id=request_id, sale_only=True)
+        return await read_view(self.console, self.caller, query, watch)
 
     @abstractmethod
     async def read_banks(self, view: WatchTillResponse, /) -> list[str]:
@@ -96,6 +130,11 @@ class _Position(NamedTuple):
         next_id = UUID(bytes=sha256(self.request_id.encode()).digest()[:16], version=4)
         is_paid = state in ("paid", "refunded")
         return _Position(str(next_id), state, self.request_id if is_paid else self.last_paid_id)
+
+
+def _describe_shown(request_id: str, view: WatchTillResponse) -> str:
+    """Return a text that changes whenever the screen must be drawn again."""
+    return f"{request_id}.{_state_of(view)}{'.declined' if view.is_sale_declined else ''}"
 
 
 def _state_of(view: WatchTillResponse) -> str:
@@ -134,6 +173,7 @@ async def show(request: Request, seller: Seller, position: _Position | None = No
 async def _describe(seller: Seller, position: _Position, view: WatchTillResponse) -> dict[str, Any]:
     state = _state_of(view)
     context = {"state": state, "view": view, "position": position, "seller": seller}
+    context["shown"] = _describe_shown(position.request_id, view)
     last = view
     if state == "new":
         context["banks"] = await seller.read_banks(view)
@@ -248,7 +288,7 @@ def add_routes(router: APIRouter, path: str, find_seller: Callable[..., Awaitabl
 
         async def fragment() -> str:
             view = await seller.read(request_id, watch)
-            is_stale = shown != f"{request_id}.{_state_of(view)}"
+            is_stale = shown != _describe_shown(request_id, view)
             return render(request, "sale_status.html.j2", view=view, reload=seller.path if is_stale else "")
 
         return await watch.stream(request, fragment)

@@ -7,9 +7,7 @@ whenever a page reads anything, and it therefore outlasts the console's certific
 A pairing link has its code in the fragment, which neither a link preview nor a proxy's log receives.
 """
 
-import asyncio
-from collections.abc import AsyncGenerator
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from hashlib import sha256
 from typing import Annotated, Any, NamedTuple
 
@@ -17,7 +15,6 @@ from fastapi import APIRouter, Depends, Form, Request, Response
 
 from interbank import ClientError, PaymentView, PermissionDenied, Unauthenticated, Unavailable
 from interbank.api_key_format import api_key_id, user_of_api_key
-from interbank.deadlines import deadlines
 from interbank.v1.api_key_pb2 import PairTillRequest, RevokeApiKeyRequest
 from interbank.v1.feed_pb2 import WatchTillRequest, WatchTillResponse
 from nodes.common.clock import clock
@@ -42,19 +39,11 @@ class _Till(NamedTuple):
     caller: Session
     shift_started_at_us: int = 0
 
-    async def watch(
-        self, console: Console, request_id: str = "", *, sale_only: bool = True
-    ) -> AsyncGenerator[WatchTillResponse, None]:
-        query = WatchTillRequest(request_id=request_id, sale_only=sale_only)
+    async def read(self, console: Console, watch: Watch | None = None) -> WatchTillResponse:
+        query = WatchTillRequest()
         query.shift_started_at.seconds, microseconds = divmod(self.shift_started_at_us, 1_000_000)
         query.shift_started_at.nanos = microseconds * 1000
-        with console.gateway.connect() as gateway:
-            call = gateway.feed.WatchTill(query, metadata=self.caller.metadata)
-            try:
-                async for view in call:
-                    yield view
-            finally:
-                call.cancel()
+        return await sale.read_view(console, self.caller, query, watch)
 
     def save(self, request: Request, console: Console, response: Response) -> Response:
         name, value = till_cookie_name(console.server.tls), f"{self.shift_started_at_us}.{self.caller.token}"
@@ -67,33 +56,11 @@ class _Helper(sale.Seller):
 
     path = router.prefix
 
-    async def read(self, request_id: str, watch: Watch | None = None) -> WatchTillResponse:
-        return await _first(_Till(self.caller).watch(self.console, request_id), watch)
-
     async def read_banks(self, view: WatchTillResponse, /) -> list[str]:
         return list(view.banks)
 
     async def read_payer_name(self, view: WatchTillResponse) -> str:
         return view.payer_names.get(view.sale.payment_transaction_id, "")
-
-
-async def _first(views: AsyncGenerator[WatchTillResponse, None], watch: Watch | None = None) -> WatchTillResponse:
-    """Return the current view, and make ``watch`` expect the next one."""
-
-    async def wait_for_change() -> None:
-        async with aclosing(views):
-            await anext(views)
-
-    try:
-        async with asyncio.timeout(deadlines.call_s):
-            view = await anext(views)
-    except TimeoutError:
-        raise Unavailable("the service did not respond in time") from None
-    if watch:
-        watch.expect(wait_for_change())
-    else:
-        await views.aclose()
-    return view
 
 
 def _as_caller(request: Request, key: str) -> Session:
@@ -123,7 +90,7 @@ _CurrentTill = Annotated[_Till, Depends(_current_till)]
 async def _paired_stall(request: Request, console: Console) -> str:
     """Return the name of the stall whose till this browser is, or "". Raises `ClientError` if that is unknown."""
     with suppress(Unauthenticated, PermissionDenied):
-        return (await _first(_read_cookie(request, console).watch(console))).merchant_name
+        return (await _Helper(console, _read_cookie(request, console).caller).read("")).merchant_name
     return ""
 
 
@@ -173,7 +140,7 @@ async def show(request: Request, console: CurrentConsole, till: _CurrentTill) ->
 @router.get("/payments")
 async def list_received(request: Request, console: CurrentConsole, till: _CurrentTill) -> Response:
     """Show the shift, and the newest payments to the whole stall."""
-    view = await _first(till.watch(console, sale_only=False))
+    view = await till.read(console)
     return page(request, "till.html.j2", csrf_token=till.caller.csrf_token, **_describe(view))
 
 
@@ -184,7 +151,7 @@ async def list_live(
     """Stream updates to the shift and the payments, until the till is unpaired."""
 
     async def fragment() -> str:
-        view = await _first(till.watch(console, sale_only=False), watch)
+        view = await till.read(console, watch)
         return render(request, "account_received.html.j2", **_describe(view))
 
     return await watch.stream(request, fragment)

@@ -425,8 +425,13 @@ async def _show_state(
             error = _(_NO_FRESH_LOGIN) if view.cannot_authenticate_afresh else ""
             return await show_login(request, console, link, error=error, user=session.user)
         case State.FORM:
-            funds, duplicate = await _read_funds(console, session), answer.duplicate
+            # As in the wallet, a stall or a cashier has no Top up.
+            needs_money = answer.failure == "insufficient_funds" and not session.merchant_name
+            query = payment_pb2.GetBalanceRequest(include_top_up_instructions=needs_money)
+            found = await session.call(console, lambda gateway: gateway.payments.GetBalance, query)
+            funds, duplicate = Balances.from_proto(found), answer.duplicate
             context = {
+                "can_top_up": bool(found.top_up_instructions),
                 "payee": view.payee,
                 "is_top_up": tops_up,
                 "funds": funds,
