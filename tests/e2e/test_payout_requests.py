@@ -86,6 +86,13 @@ def test_a_member_with_a_passkey_confirms_her_iban_with_it_and_follows_her_payou
     expect(page.get_by_role("list", name="Latest payouts")).to_contain_text("On its way")
     look_at(page, "payout-open")
     assert_accessible(page)
+    page.set_extra_http_headers({"Accept-Language": "de"})
+    for path in "/account/statement", "/account":
+        page.goto(path)
+        expect(page.locator(".memo").get_by_text("Auszahlung", exact=True)).to_be_visible()
+    look_at(page, "payout-history")
+    page.locator(".history .title a").first.click()
+    expect(page.locator("#memo")).to_have_text("Auszahlung")
 
 
 def test_staff_enter_a_stalls_iban_which_the_stall_can_only_read(cluster, open_page):

@@ -1719,6 +1719,8 @@ class Payment(google.protobuf.message.Message):
     ORIGINAL_MANDATE_ID_FIELD_NUMBER: builtins.int
     DESCRIPTION_FIELD_NUMBER: builtins.int
     REVERSED_BY_FIELD_NUMBER: builtins.int
+    IS_PAYOUT_FIELD_NUMBER: builtins.int
+    PAYOUT_MONTH_FIELD_NUMBER: builtins.int
     REFUNDED_MINOR_FIELD_NUMBER: builtins.int
     AUTHORIZATION_STATE_FIELD_NUMBER: builtins.int
     CAPTURED_MINOR_FIELD_NUMBER: builtins.int
@@ -1800,6 +1802,12 @@ class Payment(google.protobuf.message.Message):
     """For a refund that an operator ordered on behalf of the payee, the operator's name, or `@operator` if a
     recovery has lost the name. `memo` then contains the reason. It is empty for all other transactions.
     """
+    is_payout: builtins.bool
+    """True for the withdrawal of a payout, and for the deposit that puts a payout back. It is set in a customer's
+    history and statements, but not in events.
+    """
+    payout_month: builtins.str
+    """With `is_payout`, the calendar month whose takings are paid out, such as `2027-01`, if there is one."""
     refunded_minor: builtins.int
     """For a payment or a capture, the total of its committed refunds so far, in minor units. It is set by
     `GetPayment` and `ListPayments`, but not in events. `GetPayment` also sets it for a captured authorization.
@@ -1876,6 +1884,8 @@ class Payment(google.protobuf.message.Message):
         original_mandate_id: builtins.str = ...,
         description: builtins.str = ...,
         reversed_by: builtins.str = ...,
+        is_payout: builtins.bool = ...,
+        payout_month: builtins.str = ...,
         refunded_minor: builtins.int = ...,
         authorization_state: Global___AuthorizationState.ValueType = ...,
         captured_minor: builtins.int = ...,
@@ -1885,7 +1895,7 @@ class Payment(google.protobuf.message.Message):
         ended_by_id: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["created_at", b"created_at", "decided_at", b"decided_at", "expires_at", b"expires_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "authorization_state", b"authorization_state", "captured_minor", b"captured_minor", "created_at", b"created_at", "creditor_reference", b"creditor_reference", "currency", b"currency", "decided_at", b"decided_at", "description", b"description", "direction", b"direction", "end_to_end_id", b"end_to_end_id", "ended_by_id", b"ended_by_id", "ended_by_transaction_id", b"ended_by_transaction_id", "expires_at", b"expires_at", "idempotency_key", b"idempotency_key", "kind", b"kind", "mandate_id", b"mandate_id", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_mandate_id", b"original_mandate_id", "original_transaction_id", b"original_transaction_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "reason", b"reason", "refund_ids", b"refund_ids", "refund_transaction_ids", b"refund_transaction_ids", "refunded_minor", b"refunded_minor", "released_minor", b"released_minor", "request_id", b"request_id", "request_transaction_id", b"request_transaction_id", "reversed_by", b"reversed_by", "transaction_id", b"transaction_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "authorization_state", b"authorization_state", "captured_minor", b"captured_minor", "created_at", b"created_at", "creditor_reference", b"creditor_reference", "currency", b"currency", "decided_at", b"decided_at", "description", b"description", "direction", b"direction", "end_to_end_id", b"end_to_end_id", "ended_by_id", b"ended_by_id", "ended_by_transaction_id", b"ended_by_transaction_id", "expires_at", b"expires_at", "idempotency_key", b"idempotency_key", "is_payout", b"is_payout", "kind", b"kind", "mandate_id", b"mandate_id", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_mandate_id", b"original_mandate_id", "original_transaction_id", b"original_transaction_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "payout_month", b"payout_month", "reason", b"reason", "refund_ids", b"refund_ids", "refund_transaction_ids", b"refund_transaction_ids", "refunded_minor", b"refunded_minor", "released_minor", b"released_minor", "request_id", b"request_id", "request_transaction_id", b"request_transaction_id", "reversed_by", b"reversed_by", "transaction_id", b"transaction_id"]) -> None: ...
 
 Global___Payment: typing_extensions.TypeAlias = Payment
 

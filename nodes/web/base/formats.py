@@ -3,7 +3,7 @@
 English pages use the same formats as the CLI and the shell. Other languages use the formats of the Unicode CLDR.
 """
 
-from datetime import datetime
+from datetime import date, datetime
 from decimal import Decimal
 
 from babel import dates, numbers
@@ -47,7 +47,15 @@ def describe_kind(kind: str) -> str:
 
 
 def describe_memo(payment: PaymentView) -> str:
-    """Return a transaction's memo, which is translated if the gateway has written it for a bank transfer."""
+    """Return a transaction's memo, which is translated for a payout and for a bank transfer."""
+    if payment.is_payout and payment.kind == "deposit":
+        return _("Payout put back")
+    if payment.is_payout and payment.payout_month:
+        first_day = date.fromisoformat(f"{payment.payout_month}-01")
+        month = dates.format_date(first_day, "LLLL y", current_locale.get())
+        return _("Payout for %(month)s") % {"month": month}
+    if payment.is_payout:
+        return _("Payout")
     if payment.kind == "deposit" and (day := top_up.read_booking_day(payment.memo)):
         return _("Bank transfer of %(date)s") % {"date": format_time(day, "%Y-%m-%d")}
     return payment.memo

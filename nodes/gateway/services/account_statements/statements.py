@@ -26,6 +26,7 @@ from nodes.core.users.registry import Bank
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.directory import AccountDetails, describe_accounts
+from nodes.gateway.services.payments.payout_labels import label_payouts
 from nodes.gateway.services.payments.views import encode_payments, find_person_names
 from nodes.rpc.errors import DataLoss, invalid_fields
 from nodes.storage.turnover import DAY_US, MOVEMENT_KINDS, Turnover
@@ -168,6 +169,7 @@ class Statements:
         sequences, balance_minor, count = account.sequences, account.opening_minor, 0
         while sequences:
             movements, sequences = await self._engine.read(partial(self._encode_page, account, sequences))
+            await label_payouts(self._engine, [movement.payment for movement in movements])
             part = self._begin_part(account, balance_minor)
             for movement in movements[: self._movement_limit - count if self._movement_limit else None]:
                 balance_minor += movement.change_minor

@@ -47,6 +47,7 @@ from nodes.gateway.services.operations.in_doubt import (
 )
 from nodes.gateway.services.payments.codec import keys_from_request
 from nodes.gateway.services.payments.lookup import Selector, parse_id
+from nodes.gateway.services.payments.payout_labels import label_payouts_in
 from nodes.gateway.services.payments.search import search_payments
 from nodes.gateway.services.payments.submitter import actor_of
 from nodes.gateway.services.payments.views import (
@@ -465,6 +466,8 @@ async def _traces(
             epoch, window = record.epoch, state.windows.number_of(record.sequence)
         if viewer == BY_OPERATOR:
             message.ClearField("direction")  # The operator is not a party.
+        else:
+            await label_payouts_in([message], state)
         traces[transaction.initiator] = pb.PaymentTrace(
             payment=message,
             initiator=transaction.initiator,

@@ -39,6 +39,7 @@ from nodes.gateway.services.payments import lookup
 from nodes.gateway.services.payments.balances import explain_top_ups, read_accounts
 from nodes.gateway.services.payments.codec import error_to_proto, payment_id_from_request, payment_to_proto
 from nodes.gateway.services.payments.history import list_payments
+from nodes.gateway.services.payments.payout_labels import label_payouts
 from nodes.gateway.services.payments.request_codec import parse_link
 from nodes.gateway.services.payments.submitter import Submitter, annotated
 from nodes.gateway.services.payments.views import describe_payment
@@ -339,7 +340,9 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         """Return a page of the user's transactions, newest first."""
         if request.include_person_names or request.sale_search:
             require_console()
-        return await list_payments(self._engine, request, resolve_subject(self._audit, request.user))
+        page = await list_payments(self._engine, request, resolve_subject(self._audit, request.user))
+        await label_payouts(self._engine, page.payments)
+        return page
 
 
 class _FlowWindow:

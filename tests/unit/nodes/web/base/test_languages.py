@@ -128,7 +128,7 @@ async def test_later_events_of_a_stream_keep_its_language(browser):
         ("at|time('%H:%M %Z')", "00:04 CET", "00:04 CET"),
         ("'month'|describe_period", "calendar month", "Kalendermonat"),
         (
-            "namespace(kind='deposit', memo='Bank transfer of 2026-03-02')|memo",
+            "namespace(kind='deposit', is_payout=false, memo='Bank transfer of 2026-03-02')|memo",
             "Bank transfer of 2026-03-02",
             "Überweisung vom 02.03.2026",
         ),

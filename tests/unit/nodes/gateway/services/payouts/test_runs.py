@@ -3,6 +3,8 @@
 import asyncio
 from collections import Counter
 from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
 from itertools import count
 from uuid import uuid4
 
@@ -11,7 +13,7 @@ from msgspec.structs import replace
 
 from interbank.v1 import payout_pb2 as pb
 from interbank.v1 import proposal_pb2
-from interbank.v1.payment_pb2 import OUTCOME_COMMITTED
+from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, ListPaymentsRequest
 from nodes.common.clock import clock
 from nodes.core.closed_loop.batches import payout_row
 from nodes.core.closed_loop.payout_plans import PLAN_LIFETIME_US
@@ -24,9 +26,11 @@ from nodes.core.closed_loop.payouts import (
     new_payout_id,
 )
 from nodes.core.closed_loop.real_account import RealAccount
-from nodes.core.models import Kind
+from nodes.core.models import BY_GATEWAY, Kind
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.bulk_funding.funder import Funder
+from nodes.gateway.services.payments.history import list_payments
+from nodes.gateway.services.payments.payout_labels import label_payouts
 from nodes.gateway.services.payouts import runs
 from nodes.gateway.services.payouts.pain import digest_file, write_file
 from nodes.rpc.errors import FailedPrecondition, NotFound, Unavailable
@@ -319,6 +323,32 @@ async def test_two_windows_and_a_batch_of_an_earlier_release_pay_the_same_taking
     *_, refused = await asyncio.gather(*calls, return_exceptions=True)
     assert [await office.outcomes(run_id) for run_id in run_ids] == [{"alice": "OPEN"}, {"alice": "OWED_LESS"}]
     assert (type(refused), office.bank.gains()[0]) == (FailedPrecondition, 4 * OPENING_MINOR)
+
+
+@pytest.mark.parametrize("is_batch", [False, True], ids=["a run", "a batch of release 3.1"])
+async def test_a_history_marks_a_payout_and_its_month_by_the_id_and_not_by_the_memo(desk, office, is_batch):
+    async def read_labels():
+        payments = (await list_payments(office.engine, ListPaymentsRequest(), "alice")).payments
+        await label_payouts(office.engine, payments)
+        return [(it.is_payout, it.payout_month) for it in payments if it.kind == Kind.WITHDRAWAL]
+
+    await office.open_stall(1, 2)
+    row = payout_row(1, "alice@HDFC", 1, 1)._asdict()
+    imitation = {"kind": Kind.WITHDRAWAL, "key": "other", "rows": [row | {"row_id": "other"}]}
+    await desk.call(OPERATOR, "RunBatch", batch=imitation, actor="root")
+    if is_batch:
+        batch = {"kind": Kind.WITHDRAWAL, "key": "payout-window-1", "rows": [row]}
+        await desk.call(OPERATOR, "RunBatch", batch=batch, actor="root")
+    else:
+        await office.start(await office.plan(window=1))
+
+    async def close_at(month, day, state):
+        at_us = int(datetime(2027, month, day, 12, tzinfo=UTC).timestamp()) * 1_000_000
+        state.windows.closed[1] = replace(state.windows.closed[1], closed_at_us=at_us, closed_by=BY_GATEWAY)
+
+    for day, month in ((1, 20), ""), ((2, 1), "2027-01"):
+        await office.engine.query(partial(close_at, *day))
+        assert await read_labels() == [(True, month), (False, "")]
 
 
 async def test_a_stall_is_never_paid_to_an_iban_that_staff_have_not_set(office):

@@ -1,0 +1,57 @@
+"""Marks the payouts among a customer's transactions, so that a console can name them in any language.
+
+Only the payment ID identifies a payout, because an operator can write anything in a memo.
+"""
+
+from collections.abc import Iterable
+from functools import lru_cache, partial
+from uuid import UUID
+
+from interbank.payment_files import file_payment_id
+from interbank.v1 import payment_pb2 as pb
+from interbank.v1 import settlement_pb2
+from nodes.core.closed_loop.batches import payout_row
+from nodes.core.closed_loop.payouts import payout_id_of
+from nodes.core.kinds import FUNDING
+from nodes.core.models import Kind
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.engine import PaymentEngine
+from nodes.presentation.reconciliation import month_of
+from nodes.wire.codec import timestamp_to_proto
+
+
+async def label_payouts(engine: PaymentEngine, payments: Iterable[pb.Payment]) -> None:
+    """Set ``is_payout`` and ``payout_month``. A page without a deposit or a withdrawal costs no query."""
+    if funding := [payment for payment in payments if payment.kind in FUNDING]:
+        await engine.query(partial(label_payouts_in, funding))
+
+
+async def label_payouts_in(payments: Iterable[pb.Payment], state: GatewayState) -> None:
+    """Like `label_payouts`, inside a query."""
+    for payment in (it for it in payments if it.kind in FUNDING):
+        kind, number = Kind(payment.kind), 0
+        if payout_id := payout_id_of(UUID(payment.payment_id).bytes, kind):
+            payout = (await state.store.tables.payouts.load_many([payout_id])).get(payout_id)
+            run = await state.store.tables.payouts.load_run(payout.run_id) if payout else None
+            number = run.window if run else 0
+        elif kind is Kind.WITHDRAWAL:
+            number = _find_window(payment.payment_id, payment.payer_account, len(state.windows.closed))
+        payment.is_payout = bool(payout_id or number)
+        if window := state.windows.closed.get(number):
+            period = settlement_pb2.Window(
+                opened_at=timestamp_to_proto(window.opened_at_us) if window.opened_at_us else None,
+                closed_at=timestamp_to_proto(window.closed_at_us),
+                closed_by=window.closed_by,
+            )
+            month = month_of(period, state.coordinator.time_zone)
+            payment.payout_month = f"{month:%Y-%m}" if month else ""
+
+
+@lru_cache(maxsize=4096)  # An open wallet reads its history every second.
+def _find_window(payment_id: str, account: str, newest: int) -> int:
+    """Return the window for which a batch, as in release 3.1, has paid out with this payment ID, or else 0."""
+    for number in range(newest, 0, -1):
+        # The last eight digits number the attempts.
+        if file_payment_id("", payout_row(number, account, 0, 0).row_id, 0)[:-8] == payment_id[:-8]:
+            return number
+    return 0
