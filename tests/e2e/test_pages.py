@@ -235,7 +235,7 @@ ACCESS = {
     "(GET|POST) /(|activity|logout|security.*)": CUSTOMER | STAFF,
     "GET (/payments/{name}(/live)?|/account/payments/{transaction_id}/actions)": CUSTOMER | STAFF,
     "GET /account(|/live|/statement|/mandates.*|/requests)": CUSTOMER | AUDITOR,
-    "(GET|POST) /account/.*|GET /send": CUSTOMER,
+    "(GET|POST) /account/.*|GET /(send|scan)": CUSTOMER,
     "GET /(reconciliation|payouts)(/.*)?": STAFF,
     "POST /payouts/.*": OPERATOR,
     "GET /(overview|payments|accounts|drawers|users|settlement|in-doubt|proposals|audit-log|top-ups)(/.*)?": STAFF,

@@ -3,6 +3,7 @@
 import os
 import shutil
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,13 @@ _TIMEOUT_MS = 30_000
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
     """Playwright keeps an event loop running in this thread, so asynchronous tests need another module."""
+    with launch_chromium() as browser:
+        yield browser
+
+
+@contextmanager
+def launch_chromium(*arguments: str) -> Iterator[Browser]:
+    """Run Chromium with further command-line arguments, for a module that overrides the fixture `browser`."""
     # The shell is the same engine without the browser's own interface, which costs more than the pages do.
     program = shutil.which("chromium-headless-shell") or shutil.which("chromium")
     if program is None:
@@ -25,7 +33,7 @@ def browser() -> Iterator[Browser]:
     expect.set_options(timeout=_TIMEOUT_MS)
     with (
         sync_playwright() as playwright,
-        playwright.chromium.launch(executable_path=program) as browser,
+        playwright.chromium.launch(executable_path=program, args=arguments) as browser,
     ):
         yield browser
 

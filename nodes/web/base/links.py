@@ -16,8 +16,13 @@ from interbank.v1.checkout_pb2 import DirectTransfer
 from nodes.web.base.cookies import APPROVAL_PATH
 
 SEND_PATH = "/send/"
-_TRANSFER = r"\w[\w.-]{0,63}@[\w-]{1,64}~[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
-APPROVAL_PAGE = re.compile(rf"{APPROVAL_PATH}[\w-]{{43}}|(?:{APPROVAL_PATH}|{SEND_PATH}){_TRANSFER}", re.ASCII)
+_ACCOUNT = r"\w[\w.-]{0,63}@[\w-]{1,64}"
+_TRANSFER = _ACCOUNT + "~[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+ACCOUNT_CODE = f"/to/{_ACCOUNT}"
+"""The pattern of the path in an account's QR code. The scanner's script also evaluates it."""
+REQUEST_CODE = rf"{APPROVAL_PATH}[\w-]{{43}}"
+"""The pattern of the path in a payment request's QR code. The scanner's script also evaluates it."""
+APPROVAL_PAGE = re.compile(rf"{REQUEST_CODE}|(?:{APPROVAL_PATH}|{SEND_PATH}){_TRANSFER}", re.ASCII)
 
 
 class Link(NamedTuple):

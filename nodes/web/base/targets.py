@@ -47,6 +47,7 @@ PAGES = (
     "/reconciliation",
     "/reconciliation/{}",
     "/reversals/{}",
+    "/scan",
     "/security",
     "/send",
     "/settlement",

@@ -23,7 +23,7 @@ from nodes.web.base.trimming import with_trimmed_fields, with_trimmed_links
 from nodes.web.customers.cashier import desk
 from nodes.web.customers.login import activation, oidc, password
 from nodes.web.customers.merchant import api_keys, checkout, pairing, receive, takings, till, webhooks
-from nodes.web.customers.payer import approval, send
+from nodes.web.customers.payer import approval, scan, send
 from nodes.web.customers.wallet import account, manifest, passkeys, payment, payout, security, top_up
 from nodes.web.options import ConsoleOptions
 
@@ -45,6 +45,7 @@ CUSTOMER_SCREENS = Screens(
             approval,
             password,
             send,
+            scan,
             sessions,
             passkeys,
             oidc,
