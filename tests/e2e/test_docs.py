@@ -43,6 +43,8 @@ PAGES = sorted(
 )
 PAGES = [page for page in PAGES if not page.parent.name.startswith(".")]
 CI_PAGES = ROOT / "README.md", ROOT / "docs/how-to/closed-loop.md", ROOT / "docs/how-to/testing.md"
+SEQUELS = {"closed-loop.md": ROOT / "tests/e2e/first_month.md"}
+"""Commands that continue a page in its cluster, where the page itself uses the console."""
 
 
 def pages_with(*languages, but=()):
@@ -70,7 +72,10 @@ def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
         config = cluster.folder / "cluster.yaml"  # as a reader has it
         config.write_text(config.read_text().replace("allow_demo_passwords: true\n", ""))
         try:
-            Reader(cluster).follow(page)
+            reader = Reader(cluster)
+            reader.follow(page)
+            if page.name in SEQUELS:
+                reader.follow(SEQUELS[page.name])
         finally:
             for lock in tmp_path.rglob("state/supervisor.lock"):  # also of any cluster that the page has created
                 call(lock.parents[1], "down")
