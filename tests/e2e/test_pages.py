@@ -224,7 +224,7 @@ CUSTOMER, AUDITOR, OPERATOR = {"alice"}, {"eve"}, {"dave"}
 STAFF, PUBLIC = AUDITOR | OPERATOR, None
 ACCESS = {
     "(GET|HEAD|POST) /till(/.*)?": PUBLIC,  # A till has a key instead of a session.
-    "(GET|HEAD|POST) /activate(/password|/passkey)?": PUBLIC,
+    "(GET|HEAD|POST) /activate(/password|/passkey)?|(GET|POST) /new-link": PUBLIC,
     "(GET|HEAD|POST) /login|POST /login/passkey|GET /login/{provider}(/callback)?": PUBLIC,
     "(GET|HEAD) /(pay|send)/{link}(/status|/qr.svg)?|POST /(pay|send)/{link}/login": PUBLIC,
     "POST /pay/{link}/passkey": PUBLIC,

@@ -21,7 +21,7 @@ from nodes.web.base.static_files import read_static_files, with_static_files
 from nodes.web.base.targets import allowed_target
 from nodes.web.base.trimming import with_trimmed_fields, with_trimmed_links
 from nodes.web.customers.cashier import desk
-from nodes.web.customers.login import activation, oidc, password
+from nodes.web.customers.login import activation, new_link, oidc, password
 from nodes.web.customers.merchant import api_keys, checkout, pairing, receive, takings, till, webhooks
 from nodes.web.customers.payer import approval, scan, send
 from nodes.web.customers.wallet import account, manifest, passkeys, payment, payout, security, top_up
@@ -50,6 +50,7 @@ CUSTOMER_SCREENS = Screens(
             passkeys,
             oidc,
             activation,
+            new_link,
             security,
             account,
             webhooks,

@@ -19,7 +19,7 @@ from nodes.core.users.passkeys import passkey_host
 from nodes.http_server.gateway import PasskeyPrompt
 from nodes.http_server.problems import Problem
 from nodes.rpc.context import FORWARDED_FOR_KEY
-from nodes.web.base.i18n import _
+from nodes.web.base.i18n import _, current_locale, language_tag
 from nodes.web.base.pages import load_page, page
 from nodes.web.base.problems import TRANSLATED, FormError, localize
 from nodes.web.base.sessions import adopt_session, call_as_visitor, refuse_if_passkeys_only, source_address
@@ -104,7 +104,7 @@ async def _activate(
     request: Request, console: Console, order: pb.ActivateRequest, checked: pb.CheckActivationResponse
 ) -> Response:
     metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
-    order.start_session = True
+    order.start_session, order.language = True, language_tag(current_locale.get())
     with console.gateway.connect() as gateway:
         done = await gateway.activation.Activate(order, metadata=metadata, timeout=deadlines.login_s)
     if done.HasField("login"):

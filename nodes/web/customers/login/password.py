@@ -11,7 +11,7 @@ from nodes.web.base.cookies import APPROVAL_PATH
 from nodes.web.base.i18n import _
 from nodes.web.base.links import APPROVAL_PAGE, SEND_PATH, parse_link
 from nodes.web.base.pages import redirect
-from nodes.web.base.problems import localize
+from nodes.web.base.problems import FormError, localize
 from nodes.web.base.sessions import asks_for_wallet, login_page, start_session
 from nodes.web.base.state import Console, CurrentConsole
 from nodes.web.base.targets import allowed_target
@@ -36,6 +36,8 @@ async def log_in(request: Request, console: CurrentConsole, user: _Field = "", p
     name, _bank = split_account(user) or (user, "")
     login = LoginRequest(user=name, password=password, payment_link=link.secret if link else "")
     try:
+        if "@" in name:
+            raise FormError(_("Log in with your user name, not your email address. It was in your invitation"))
         return await start_session(request, console, login, redirect(allowed_target(target)))
     except ClientError as error:
         return await show_failure(
