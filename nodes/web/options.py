@@ -79,6 +79,11 @@ class ConsoleOptions(WebOptions):
         return self.monthly_windows and len(self.banks) == 1
 
     @property
+    def offers_new_link(self) -> bool:
+        """Whether visitors can ask for a link by mail. A console that accepts only passkeys is the staff's."""
+        return self.has_mail and not self.passkeys_only
+
+    @property
     def bank_suffix(self) -> str:
         """The end of an account that customers neither see nor type: ``@BANK`` with one bank, or else ""."""
         return f"@{self.banks[0]}" if len(self.banks) == 1 else ""

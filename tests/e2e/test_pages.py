@@ -819,6 +819,13 @@ def test_both_login_forms_accept_an_account_and_ignore_its_bank(cluster):
         assert not log_in(cluster, "alice@HDFC", "wrong", at)
 
 
+def test_without_mail_no_new_link_is_offered_and_an_email_address_is_still_explained(cluster):
+    page = Visitor(cluster.url).post("/login", user="alice@example.org", password="alice123")
+    assert (page.status, page.select("[href='/new-link']")) == (400, [])
+    assert "email address" in page.texts("main [role=alert]")[0]
+    assert Visitor(cluster.url).post("/new-link", address_or_name="alice").status == 404
+
+
 def test_pages_for_customers_treat_an_operators_password_as_wrong(cluster):
     for url, path in ((cluster.customers_url, "/login"), (cluster.url, f"{ask(cluster)[1]}/login")):
         right, wrong = (Visitor(url).post(path, user="dave", password=typed) for typed in ("dave123", "wrong"))

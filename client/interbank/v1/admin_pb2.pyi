@@ -1736,6 +1736,7 @@ class ListUsersRequest(google.protobuf.message.Message):
     SEARCH_FIELD_NUMBER: builtins.int
     NAMES_FIELD_NUMBER: builtins.int
     ONLY_OWED_FIELD_NUMBER: builtins.int
+    ONLY_REJECTED_FIELD_NUMBER: builtins.int
     prefix: builtins.str
     """If set, only users whose names start with this text are returned."""
     page_size: builtins.int
@@ -1750,6 +1751,10 @@ class ListUsersRequest(google.protobuf.message.Message):
     only_owed: builtins.bool
     """If true, only users whose `owed_minor` is above zero are returned. A page that is not the last can be short or
     empty.
+    """
+    only_rejected: builtins.bool
+    """If true, only users whose `mail_state` is `MAIL_STATE_REJECTED` are returned. It can be combined only with
+    `page_size` and `page_token`. A page that is not the last can be short or empty.
     """
     @property
     def names(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
@@ -1766,8 +1771,9 @@ class ListUsersRequest(google.protobuf.message.Message):
         search: builtins.str = ...,
         names: collections.abc.Iterable[builtins.str] | None = ...,
         only_owed: builtins.bool = ...,
+        only_rejected: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["names", b"names", "only_owed", b"only_owed", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "search", b"search"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["names", b"names", "only_owed", b"only_owed", "only_rejected", b"only_rejected", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "search", b"search"]) -> None: ...
 
 Global___ListUsersRequest: typing_extensions.TypeAlias = ListUsersRequest
 

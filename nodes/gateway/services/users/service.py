@@ -736,6 +736,10 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         )
         check_field("page_token", not request.page_token or is_user_name(request.page_token), PAGE_TOKEN_RULE)
         check_field("search", len(request.search) <= _SEARCH_MAX, f"must have at most {_SEARCH_MAX} characters")
+        if request.only_rejected:
+            is_alone = not (prefix or request.search or request.only_owed)
+            check_field("only_rejected", is_alone, "cannot be combined with another filter")
+            return await self._list_rejected(request.page_token, size)
         # Just before the prefix itself, since the range excludes its start.
         before = f"{prefix[:-1]}{chr(ord(prefix[-1]) - 1)}{_LAST_NAME}" if prefix else ""
         between = max(before, request.page_token), prefix + _LAST_NAME
@@ -744,6 +748,12 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         described = await self._query(lambda state: self._describe(state, users))
         listed = [user for user in described if user.owed_minor or not request.only_owed]
         return pb.ListUsersResponse(users=listed, next_page_token=token)
+
+    async def _list_rejected(self, after: str, size: int) -> pb.ListUsersResponse:
+        names = await self._query(lambda state: state.store.tables.mail.rejected_users(after, size + 1))
+        users = (await self._list_named(pb.ListUsersRequest(names=names[:size]))).users if names else []
+        rejected = [user for user in users if user.mail_state == pb.MAIL_STATE_REJECTED]
+        return pb.ListUsersResponse(users=rejected, next_page_token=names[size - 1] if names[size:] else "")
 
     async def _list_named(self, request: pb.ListUsersRequest) -> pb.ListUsersResponse:
         check_field("names", len(request.names) <= USERS_PAGE, f"must contain at most {USERS_PAGE} names")

@@ -54,7 +54,11 @@ async def list_users(
     except InvalidArgument as error:
         return page(request, "users.html.j2", 400, q=q, error=error.message)
     next_query = listed.next_page_token and urlencode({"q": q, "after": listed.next_page_token})
-    return page(request, "users.html.j2", q=q, after=after, users=listed.users, next_query=next_query)
+    shown: dict[str, Any] = {"q": q, "after": after, "users": listed.users, "next_query": next_query}
+    if console.config.has_mail and not (q or after):
+        rejected = pb.ListUsersRequest(only_rejected=True)
+        shown["rejected"] = await session.call(console, lambda gateway: gateway.admin.ListUsers, rejected)
+    return page(request, "users.html.j2", 200, **shown)
 
 
 async def find_user(console: Console, session: Session, name: str) -> pb.User | None:
@@ -75,6 +79,7 @@ class _Change(BaseModel):
         "enable",
         "invite",
         "limits",
+        "restore-mail",
         "role",
         "open",
         "end-sessions",
@@ -312,6 +317,7 @@ async def _translate(console: Console, name: str, order: _Order) -> tuple[dict[s
     fields |= flags.get(order.verb, {})
     for field, option, is_set in (
         ("remove_merchant", "--no-merchant", order.verb == "no-merchant"),
+        ("restore_mail_links", "--restore-mail-links", order.verb == "restore-mail"),
         ("end_sessions", "--end-sessions", order.verb == "end-sessions"),
         ("keep_mandates", "--keep-mandates", order.verb == "invite" and order.keep_mandates),
         ("invite", "--invite", order.verb == "add"),
