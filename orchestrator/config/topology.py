@@ -123,8 +123,9 @@ class ClusterConfig(ClusterSettings):
         """The section `mail` as the gateway receives it, with absolute paths, or None if there is none."""
         if self.mail is None:
             return None
-        files = {name: self.folder.root / path for name, path in self.mail if isinstance(path, Path)}
-        return MailSettings(**dict(self.mail) | files, sender_name=self.operator_name)
+        values = dict(self.mail)
+        values |= {name: self.folder.root / path for name, path in self.mail if isinstance(path, Path)}
+        return MailSettings(**values, sender_name=self.operator_name)
 
     @property
     def mail_files(self) -> dict[str, Path]:

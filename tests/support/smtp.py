@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from aiosmtpd.controller import Controller
-from aiosmtpd.smtp import AuthResult
+from aiosmtpd.smtp import SMTP, AuthResult
 
 from interbank.names import PeerKind
 from nodes.security.mail_server import MailSettings
@@ -24,6 +24,30 @@ def link_in(mail: EmailMessage) -> str:
     """Return the only URL in a mail."""
     [link] = re.findall(r"https?://\S+", mail.get_content())
     return link
+
+
+class _Controller(Controller):
+    """A controller that closes its connections when it stops, as a server's process would."""
+
+    def factory(self) -> SMTP:
+        self.protocols.append(protocol := SMTP(self.handler, **self.SMTP_kwargs))
+        return protocol
+
+    def start(self) -> None:
+        self.protocols: list[SMTP] = []
+        super().start()
+
+    def stop(self, no_assert: bool = False) -> None:
+        async def drop() -> None:
+            self.server.close()
+            for _ in range(5):  # A connection needs several turns of the loop to be accepted, and to close.
+                for each in self.protocols:
+                    if transport := each._original_transport or each.transport:
+                        transport.abort()
+                await asyncio.sleep(0)
+
+        asyncio.run_coroutine_threadsafe(drop(), self.loop).result()
+        super().stop(no_assert)
 
 
 class SmtpServer:
@@ -77,7 +101,7 @@ class SmtpServer:
 
     def start(self) -> None:
         """Start to listen, always on the same port."""
-        self._controller = Controller(
+        self._controller = _Controller(
             self,
             "127.0.0.1",
             self.port,
