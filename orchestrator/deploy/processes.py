@@ -177,6 +177,8 @@ def describe_process(config: ClusterConfig, member: Member, subfolder: str = "")
     moved = {}
     if node == GATEWAY:
         require_hmac_key(folder, folder.commit_log_key)
+        if config.mail_settings:
+            config.mail_settings.read_credentials()  # for its clear errors
         own += [
             folder.token_key,
             folder.commit_log_key,
