@@ -22,13 +22,13 @@ from nodes.wire.codec import timestamp_to_proto
 
 async def label_payouts(engine: PaymentEngine, payments: Iterable[pb.Payment]) -> None:
     """Set ``is_payout`` and ``payout_month``. A page without a deposit or a withdrawal costs no query."""
-    if funding := [payment for payment in payments if payment.kind in FUNDING]:
+    if funding := [payment for payment in payments if int(payment.kind) in FUNDING]:
         await engine.query(partial(label_payouts_in, funding))
 
 
 async def label_payouts_in(payments: Iterable[pb.Payment], state: GatewayState) -> None:
     """Like `label_payouts`, inside a query."""
-    for payment in (it for it in payments if it.kind in FUNDING):
+    for payment in (it for it in payments if int(it.kind) in FUNDING):
         kind, number = Kind(payment.kind), 0
         if payout_id := payout_id_of(UUID(payment.payment_id).bytes, kind):
             payout = (await state.store.tables.payouts.load_many([payout_id])).get(payout_id)
