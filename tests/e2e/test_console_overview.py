@@ -143,6 +143,7 @@ def test_without_demo_and_a_supervisor_the_overview_works_and_chaos_is_refused(c
         page = open_page(console, "dave")
         expect(page.locator(".replica", has_text=": serving")).to_have_count(4)
         expect(page.locator("#ledgers")).to_contain_text("38,000.00 INR")
+        expect(page.locator("#attention")).not_to_contain_text(re.compile("Checking|cannot be checked"))
         expect(page.locator("main button")).to_have_count(0)
         expect(page.locator("#outstanding")).to_contain_text("38,000.00")
         assert_accessible(page)

@@ -2684,6 +2684,15 @@ def test_a_resolution_names_the_attempt_on_the_screen_and_a_refusal_gives_no_rec
     assert not visit("eve").get("/audit-log?user=bob&action=retry").select(".records")
 
 
+def test_outside_a_demo_the_menu_offers_in_doubt_only_while_something_is(cluster, visit, monkeypatch):
+    eve = visit("eve")
+    assert eve.get("/users").select("nav [href='/in-doubt']")
+    monkeypatch.setitem(vars(cluster.options), "demo", False)
+    wait_until(lambda: not eve.get("/users").select("nav [href='/in-doubt']"), "the end of earlier doubts")
+    monkeypatch.setattr("nodes.web.staff.state.oldest_in_doubt_s", lambda _: 5.0)
+    wait_until(lambda: eve.get("/users").select("nav [href='/in-doubt']"), "the first status")
+
+
 def test_outside_a_demo_no_fault_is_injected_and_no_demo_password_is_offered_or_enabled(cluster, visit):
     def offered(url):
         return {field.value for field in Visitor(url).get("/login").select("[type=hidden][name=user]")}
