@@ -4,6 +4,7 @@ Only the payment ID identifies a payout, because an operator can write anything 
 """
 
 from collections.abc import Iterable
+from datetime import date
 from functools import lru_cache, partial
 from uuid import UUID
 
@@ -37,14 +38,20 @@ async def label_payouts_in(payments: Iterable[pb.Payment], state: GatewayState) 
         elif kind is Kind.WITHDRAWAL:
             number = _find_window(payment.payment_id, payment.payer_account, len(state.windows.closed))
         payment.is_payout = bool(payout_id or number)
-        if window := state.windows.closed.get(number):
-            period = settlement_pb2.Window(
-                opened_at=timestamp_to_proto(window.opened_at_us) if window.opened_at_us else None,
-                closed_at=timestamp_to_proto(window.closed_at_us),
-                closed_by=window.closed_by,
-            )
-            month = month_of(period, state.coordinator.time_zone)
-            payment.payout_month = f"{month:%Y-%m}" if month else ""
+        if month := await find_month(number, state):
+            payment.payout_month = f"{month:%Y-%m}"
+
+
+async def find_month(number: int, state: GatewayState) -> date | None:
+    """Return the first day of the calendar month that the closed window ``number`` covers, if it covers one."""
+    if not (window := state.windows.closed.get(number)):
+        return None
+    period = settlement_pb2.Window(
+        opened_at=timestamp_to_proto(window.opened_at_us) if window.opened_at_us else None,
+        closed_at=timestamp_to_proto(window.closed_at_us),
+        closed_by=window.closed_by,
+    )
+    return month_of(period, state.coordinator.time_zone)
 
 
 @lru_cache(maxsize=4096)  # An open wallet reads its history every second.

@@ -15,6 +15,7 @@ from nodes.core.closed_loop.payout_plans import review_order
 from nodes.core.closed_loop.payouts import Note, Payout, PayoutRun, PayoutState, state_of
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.people import read_owner_names
+from nodes.gateway.services.payments.payout_labels import find_month
 from nodes.gateway.services.payouts.records import read_payouts, require_run
 from nodes.gateway.services.payouts.runs import check_plan
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Detail, Outcome, Scope, warn
@@ -49,7 +50,10 @@ async def _describe(request: pb.StartPayoutRunRequest, scope: Scope) -> Descript
         if noted := [payout.account for payout in payouts if payout.notes & note]:
             text = f"{NOTE_TEXTS[note]}: {shorten(noted)}"
             details += [("Note", text)] if note is Note.TRANSLITERATED else warn(text)
-    return Description(title + (f" for window {run.window}" if run.window else ""), details)
+    if run.window:
+        month = await engine.query(partial(find_month, run.window))
+        title += f" for {month:%B %Y}" if month else f" for window {run.window}"
+    return Description(title, details)
 
 
 async def _describe_books(engine: PaymentEngine, run: PayoutRun) -> list[Detail]:
