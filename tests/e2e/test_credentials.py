@@ -95,7 +95,11 @@ def test_the_consoles_key_reads_the_status_and_exchanges_signed_lists_and_nothin
     # Pages need these before a login. Each is public, or takes a credential, a password's hash, or a link.
     before_login = {"PaymentService/Login", "AdminService/MatchUsers", "CheckoutService/GetCheckout"}
     before_login |= {"CheckoutService/CheckLinks"}
-    before_login |= {"ActivationService/CheckActivation", "ActivationService/Activate"}
+    before_login |= {
+        "ActivationService/CheckActivation",
+        "ActivationService/Activate",
+        "ActivationService/RequestLink",
+    }
     before_login |= {"PasskeyService/BeginPasskeyLogin", "PasskeyService/CompletePasskeyLogin"}
     before_login |= {f"OidcService/{each}" for each in ("ListProviders", "BeginLogin", "CompleteLogin")}
     assert admitted - before_login == {

@@ -182,6 +182,8 @@ class _PayoutLeftOutEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     """The run is full, so the account waits for the next one."""
     PAYOUT_LEFT_OUT_IN_DOUBT: _PayoutLeftOut.ValueType  # 12
     """An earlier payout of the account is in doubt."""
+    PAYOUT_LEFT_OUT_MAIL_RESET: _PayoutLeftOut.ValueType  # 13
+    """Its owner has entered the IBAN, and a mailed link has replaced her login within the last seven days."""
 
 class PayoutLeftOut(_PayoutLeftOut, metaclass=_PayoutLeftOutEnumTypeWrapper):
     """Why an account is not paid."""
@@ -212,6 +214,8 @@ PAYOUT_LEFT_OUT_RUN_FULL: PayoutLeftOut.ValueType  # 11
 """The run is full, so the account waits for the next one."""
 PAYOUT_LEFT_OUT_IN_DOUBT: PayoutLeftOut.ValueType  # 12
 """An earlier payout of the account is in doubt."""
+PAYOUT_LEFT_OUT_MAIL_RESET: PayoutLeftOut.ValueType  # 13
+"""Its owner has entered the IBAN, and a mailed link has replaced her login within the last seven days."""
 Global___PayoutLeftOut: typing_extensions.TypeAlias = PayoutLeftOut
 
 class _PayoutResolution:
@@ -620,6 +624,7 @@ class GetPayoutStatusResponse(google.protobuf.message.Message):
 
     DESTINATION_FIELD_NUMBER: builtins.int
     PAYOUTS_FIELD_NUMBER: builtins.int
+    HELD_UNTIL_FIELD_NUMBER: builtins.int
     @property
     def destination(self) -> Global___PayoutDestination:
         """The destination, if the user has one."""
@@ -628,14 +633,21 @@ class GetPayoutStatusResponse(google.protobuf.message.Message):
     def payouts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Payout]:
         """The latest payouts whose money has left the wallet, newest first."""
 
+    @property
+    def held_until(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """The end of the seven days for which payouts are held after a mailed link has replaced the user's login. It is
+        not set if there is no such hold.
+        """
+
     def __init__(
         self,
         *,
         destination: Global___PayoutDestination | None = ...,
         payouts: collections.abc.Iterable[Global___Payout] | None = ...,
+        held_until: google.protobuf.timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["destination", b"destination"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["destination", b"destination", "payouts", b"payouts"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["destination", b"destination", "held_until", b"held_until"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["destination", b"destination", "held_until", b"held_until", "payouts", b"payouts"]) -> None: ...
 
 Global___GetPayoutStatusResponse: typing_extensions.TypeAlias = GetPayoutStatusResponse
 

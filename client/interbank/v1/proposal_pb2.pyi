@@ -217,7 +217,8 @@ class Proposal(google.protobuf.message.Message):
     def link(self) -> interbank.v1.activation_pb2.ActivationLink:
         """The caller's part of the activation link that the request created. The proposer receives only the `token`, and
         the operator who accepted the proposal only the `code`. It is absent for every other caller, and once the link
-        has been used or voided, or either operator has been changed, or the gateway has restarted.
+        has been used or voided, or either operator has been changed, or the gateway has restarted. If the link is
+        mailed, every caller receives only `is_mailed`.
         """
 
     @property

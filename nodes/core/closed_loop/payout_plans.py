@@ -30,6 +30,7 @@ from nodes.core.closed_loop.payouts import (
     state_of,
 )
 from nodes.core.closed_loop.sepa import sepa_name
+from nodes.core.users.mail import held_until_us
 from nodes.core.users.name_search import NameSearch
 from nodes.core.users.registry import User
 
@@ -74,6 +75,14 @@ def void_earlier_plans(started: PayoutRun, runs: Iterable[PayoutRun]) -> list[Pa
 def is_void(destination: PayoutDestination, user: User) -> bool:
     """Return whether a thief may have entered a destination. Securing deletes it, but a recovery can revive it."""
     return destination.source is DestinationSource.MEMBER and destination.set_at_us <= user.secured_at_us
+
+
+def is_held(destination: PayoutDestination | None, user: User, now_us: int) -> bool:
+    """Return whether a destination must wait, because somebody who stole the member's mailbox may have entered it.
+
+    That includes one from before the last reset by mail, or a thief would simply reset the login twice.
+    """
+    return bool(destination and destination.source is DestinationSource.MEMBER and held_until_us(user, now_us))
 
 
 def _usable_destination(run: PayoutRun, payout: Payout, payee: Payee) -> PayoutDestination | None:
@@ -121,6 +130,7 @@ def find_obstacle(run: PayoutRun, payout: Payout, payee: Payee, started_runs: Co
         ((now.iban, now.holder) != (payout.iban, payout.holder), LeftOut.DESTINATION_CHANGED),
         (now.requested_at_us != payout.requested_at_us, LeftOut.REQUEST_ENDED),
         (not payout.iban and (run.pain_version or not run.window), LeftOut.NO_IBAN),
+        (payout.iban and is_held(payee.destination, user, run.planned_at_us), LeftOut.MAIL_RESET),
     )
     return next((reason for applies, reason in obstacles if applies), LeftOut.NONE)
 

@@ -131,6 +131,7 @@ class LeftOut(IntEnum):
     IN_ANOTHER_RUN = 10
     RUN_FULL = 11
     IN_DOUBT = 12
+    MAIL_RESET = 13
 
 
 class PayoutResolution(IntEnum):

@@ -100,6 +100,11 @@ def _merchant(then: User, now: User) -> Merchant | None:
     return replace(then.merchant, origins=origins)
 
 
+def _mail_links_off(then: User, now: User) -> bool:
+    # A stall that loses its registration keeps its takings, which its mailbox could not reach at either time.
+    return then.mail_links_off or now.mail_links_off or bool(then.merchant and not _merchant(then, now))
+
+
 def _api_keys(then: User, now: User) -> tuple[ApiKey, ...]:
     # Only its revocation ever changes a key.
     later = {key.digest: key for key in now.api_keys}
@@ -147,7 +152,7 @@ _USER_RULES: Mapping[str, Callable[[User, User], Any]] = {
     "is_disabled": lambda then, now: then.is_disabled or now.is_disabled or (now.is_removed and not then.declared),
     "locked_at_us": _locked_at_us,
     "secured_at_us": lambda then, now: max(then.secured_at_us, now.secured_at_us),
-    "mail_links_off": lambda then, now: then.mail_links_off or now.mail_links_off,
+    "mail_links_off": _mail_links_off,
     "mail_reset_at_us": lambda then, now: max(then.mail_reset_at_us, now.mail_reset_at_us),
     "declared": _declared,
     "accounts": _accounts,

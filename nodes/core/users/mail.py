@@ -126,6 +126,14 @@ def expiry_us(invitation: Mail | None, user: User, now_us: int) -> int:
     return sent_at_us + LIFETIMES_US[MailKind.INVITATION]
 
 
+def holds_payouts(user: User, token: str) -> bool:
+    """Return whether using a link holds a user's payouts, as every mailed link but a first invitation does."""
+    kind = mailed_kind(token)
+    return kind is MailKind.LINK or bool(
+        kind and (user.password_digest or user.passkeys or user.set_at_us.get("credential_digest"))
+    )
+
+
 def held_until_us(user: User, now_us: int) -> int:
     """Return when the hold on a user's payouts ends, or 0 if there is none. It follows a reset by mail."""
     until_us = user.mail_reset_at_us + PAYOUT_HOLD_DAYS * _DAY_US

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from interbank.names import is_user_name
 from nodes.common.clock import clock
 from nodes.common.errors import RECOVER_GATEWAY
+from nodes.core.process_names import GATEWAY
 from nodes.core.roles import Role
 from nodes.core.users.display_names import DisplayName, has_left, refuse_merchant_names
 from nodes.core.users.mail import LinkSigner, Mail, address_for, is_obsolete, mails_after_change
@@ -147,7 +148,8 @@ class LiveRegistry:
         if not self.has_mail:
             return None
         # A link may have been used, or sent to a thief, in a history that a recovery has dropped.
-        return LinkSigner(self._mail_key, "".join(each.action for each in await state.store.recoveries()))
+        era = "".join(each.action for each in await state.store.recoveries() if each.node == GATEWAY)
+        return LinkSigner(self._mail_key, era)
 
     async def commit_users(  # noqa: PLR0913 - the erasable values are not part of the records
         self,

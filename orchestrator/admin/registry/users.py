@@ -80,6 +80,8 @@ def send_change(config: ClusterConfig, request: Request) -> tuple[list[str], dic
         if link:
             until = format_with_offset(datetime.fromisoformat(link["expires_at"]))
             notes.append(f"give this link only to {user.name}; it works once, until {until}")
+        elif request.invite and user.mail_address:
+            notes.append(f"the link is mailed to {user.mail_address}, and nobody else sees it")
         elif user.needs_password and not user.is_disabled and not user.HasField("link_expires_at"):
             notes.append(
                 f"{user.name} cannot log in until you run `cluster user invite {user.name}` or"

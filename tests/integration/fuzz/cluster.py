@@ -443,7 +443,7 @@ class FuzzCluster:
         settings = PasskeySettings(CLUSTER, "id", (passkeys.ORIGIN,))
         self.access = Access(
             self.gateway,
-            LiveRegistry(_NullAuditLog()),
+            LiveRegistry(_NullAuditLog(), mail_secret=b"secret"),
             dialer,
             issuer,
             "INR",

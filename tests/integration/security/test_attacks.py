@@ -321,6 +321,7 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
     ("a bank pays", call(PAY, BANK, "HDFC"), CODE.PERMISSION_DENIED),
     ("a bank logs in", call(LOGIN, BANK, "HDFC"), CODE.PERMISSION_DENIED),
     ("a bank checks a link", call("ActivationService/CheckActivation", BANK, "HDFC"), CODE.PERMISSION_DENIED),
+    ("a client asks for a link", call("ActivationService/RequestLink", CLIENT, "shell"), CODE.PERMISSION_DENIED),
     ("a client uses a link", call("ActivationService/Activate", CLIENT, "shell"), CODE.PERMISSION_DENIED),
     ("a bank begins a login", call("OidcService/BeginLogin", BANK, "HDFC"), CODE.PERMISSION_DENIED),
     ("a bank completes a login", call("OidcService/CompleteLogin", BANK, "HDFC"), CODE.PERMISSION_DENIED),

@@ -57,7 +57,7 @@ WITHOUT_SESSION = names("""
     AdminService/MatchUsers CheckoutService/CheckLinks CheckoutService/GetCheckout PaymentService/Login
     OidcService/ListProviders OidcService/BeginLogin OidcService/CompleteLogin
     PasskeyService/BeginPasskeyLogin PasskeyService/CompletePasskeyLogin
-    ActivationService/CheckActivation ActivationService/Activate
+    ActivationService/CheckActivation ActivationService/Activate ActivationService/RequestLink
 """)
 READS = names("""
     PaymentService/ListSessions PaymentService/GetPayment PaymentService/ListPayments PaymentService/GetBalance

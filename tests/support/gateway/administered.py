@@ -8,6 +8,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from interbank.names import Identity, PeerKind
 from interbank.v1 import admin_pb2 as pb
+from nodes.common.clock import clock as wall_clock
 from nodes.common.tasks import cancel_all
 from nodes.core.roles import Role
 from nodes.core.users.registry import Bank, DeclaredUser
@@ -16,6 +17,7 @@ from nodes.gateway.auth.devices import DeviceTokens
 from nodes.gateway.auth.passkeys import PasskeySettings
 from nodes.gateway.batch import begin_epoch
 from nodes.gateway.registry.live import LiveRegistry
+from nodes.gateway.services.mail import outbox
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.users.service import AdminService
 from nodes.rpc.context import Caller, set_caller
@@ -50,6 +52,9 @@ def caller(thumbprint: str = SHELL) -> Caller:
 class Administered:
     """The clock, the key and the store outlast a `start`. The other attributes are those of the newest."""
 
+    mail_secret = b""
+    """Set it before a `start` to give the cluster a mail server."""
+
     def __init__(self, store) -> None:
         self.store, self.clock, self.audit = store, Clock(), Mock()
         self.audit.find_served_marker.return_value = None
@@ -61,7 +66,8 @@ class Administered:
         if self._started:
             await settle(self.engine)
         self.state = await begin_epoch(self.store, timeout_ms=600_000)
-        self.engine, self.registry = await make_engine(self.state), LiveRegistry(self.audit, start_id)
+        self.engine = await make_engine(self.state)
+        self.registry = LiveRegistry(self.audit, start_id, mail_secret=self.mail_secret)
         banks = Mock(admit=AsyncMock(side_effect=lambda _, banks: self.engine.banks.admit(banks.keys())))
         issuer = TokenIssuer(TokenKeys(KEY), "payments.local")
         clocks = {"clock": self.clock, "monotonic": monotonic or self.clock}
@@ -121,3 +127,17 @@ class Administered:
 
     async def log_in(self, name: str, password: str = "", new_password: str = "") -> str:
         return (await self.access.passwords.log_in(name, password or f"{name}123", caller(), new_password)).token
+
+
+async def deliver(gateway: Administered, mark=outbox.mark_sent) -> list[outbox.Letter]:
+    """Return the letters for the queued mails, and ``mark`` each as the sender would."""
+
+    async def send(state):
+        letters, now_us = [], wall_clock.now_us()
+        for mail in await state.store.tables.mail.due(2**62, 1000):
+            if letter := await outbox.prepare(gateway.registry, mail, now_us, state):
+                await mark(mail, now_us, state)
+                letters.append(letter)
+        return letters
+
+    return await gateway.engine.query(send)

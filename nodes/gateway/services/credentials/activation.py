@@ -10,20 +10,25 @@ from msgspec.structs import replace
 from interbank.v1 import access_pb2, activation_pb2_grpc
 from interbank.v1 import activation_pb2 as pb
 from nodes.common.clock import clock
+from nodes.common.scheduling.rate_limits import source_of
 from nodes.core.roles import Role
 from nodes.core.users.activation import RANDOM_BYTES, Activation, claimed_user, needs_code, new_link
+from nodes.core.users.mail import MailKind, holds_payouts, mailed_kind, parse_language
 from nodes.core.users.registry import RegistryError, User, activate
 from nodes.gateway.access import Access
 from nodes.gateway.auth.session_scope import SessionScope
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.fields import check_field, parse_label
+from nodes.gateway.fields import check_field, parse_field, parse_label
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.registry.live import LiveRegistry
 from nodes.gateway.services.credentials.revocations import Revoker
+from nodes.gateway.services.mail.link_requests import LinkRequests
 from nodes.gateway.services.payments.submitter import Submitter
-from nodes.rpc.context import Caller, Context, current_caller
+from nodes.rpc.context import Caller, Context, current_caller, peer_host
 from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, RpcError
+
+_ADDRESS_MAX = 254
 
 
 def invite(
@@ -54,7 +59,7 @@ async def load_contact(name: str, state: GatewayState) -> str:
 
 
 class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
-    """Implements activation.proto."""
+    """Implements activation.proto. Keep ``link_requests`` running."""
 
     def __init__(
         self, engine: PaymentEngine, audit: PaymentAuditLog, access: Access, submitter: Submitter
@@ -63,6 +68,14 @@ class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
         self._audit = audit
         self._access = access
         self._revoker = Revoker(engine, submitter)
+        self.link_requests = LinkRequests(engine, access.registry)
+
+    async def RequestLink(self, request: pb.RequestLinkRequest, context: Context) -> pb.RequestLinkResponse:
+        """Mail a link to a member after the call has been answered, if there is such a member."""
+        text, language = request.address_or_name, parse_field("language", request.language, parse_language)
+        check_field("address_or_name", 0 < len(text) <= _ADDRESS_MAX, "must be an email address or a user name")
+        self.link_requests.accept(text, language, source_of(peer_host(context)))
+        return pb.RequestLinkResponse()
 
     async def CheckActivation(
         self, request: pb.CheckActivationRequest, context: Context
@@ -84,11 +97,13 @@ class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
             has_provider=bool(user.identity),
             display_name=names.get(user.name) or (user.merchant.name if user.merchant else ""),
             is_reset=bool(user.password_digest or user.passkeys or user.identity or user.secured_at_us),
+            holds_payouts=holds_payouts(user, request.token),
         )
 
     async def Activate(self, request: pb.ActivateRequest, context: Context) -> pb.ActivateResponse:
         """Replace the user's credentials and use up the link in one commit, and revoke the user's mandates."""
         caller, verify = current_caller(), partial(self._verify, request.token, request.code)
+        language = parse_field("language", request.language, parse_language)
         user, passkey, password_hash = await self._engine.query(verify), None, ""
         if user.role != Role.CUSTOMER and caller.identity.is_customer_console:
             raise PermissionDenied("this site is for customers: open the link at the console for staff")
@@ -105,18 +120,22 @@ class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
         else:
             password_hash = await self._access.passwords.hash_new(user.name, request.new_password, caller)
 
-        why = user.name, "used an activation link"
+        kind = mailed_kind(request.token)
+        why = user.name, "used a mailed link" if kind else "used an activation link"
 
         async def revoke_mandates() -> None:
             # To the staff, a user whose password a thief has changed looks like a user who has forgotten it.
-            if not (user.activation and user.activation.keeps_mandates):
+            if kind is MailKind.LINK or not (user.activation and user.activation.keeps_mandates):
                 await self._revoker.revoke_granted_mandates(user.name, why)
 
         async def commit(state: GatewayState) -> User:
             old = await verify(state)  # Another call may have used or voided the link in the meantime.
-            changed = [(old, activate(old, passkey or password_hash))]
-            hashes = {} if passkey else {old.name: password_hash}
-            return (await self._access.registry.commit_users(state, caller, why, changed, hashes))[0]
+            new = activate(old, passkey or password_hash)
+            if holds_payouts(old, request.token):
+                new = replace(new, mail_reset_at_us=max(clock.now_us(), old.mail_reset_at_us + 1))
+            hashes, registry = {} if passkey else {old.name: password_hash}, self._access.registry
+            languages = {old.name: language} if language and await load_contact(old.name, state) else {}
+            return (await registry.commit_users(state, caller, why, [(old, new)], hashes, languages=languages))[0]
 
         # Before the commit, because a used link cannot be retried after a crash, and again afterwards, because the
         # old credentials may have granted a mandate in the meantime.
@@ -143,6 +162,10 @@ class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
         self._access.code_limiter.check(key, key)
         if user and user.activation and user.activation.accepts(token, code, clock.now_us()):
             return user
+        if user and mailed_kind(token) and (signer := await self._access.registry.load_link_signer(state)):
+            row = (await state.store.registry.load_display_rows([user.name])).get(user.name)
+            if row and signer.verify(token, user, row, clock.now_us()):
+                return user
         if needs_code(token):
             self._access.code_limiter.charge(key, key)
         raise NotFound(

@@ -16,6 +16,7 @@ from nodes.common.clock import clock
 from nodes.core.closed_loop.payees import PayeeError, parse_payee
 from nodes.core.closed_loop.payout_plans import is_void
 from nodes.core.closed_loop.payouts import DestinationSource, PayoutDestination, PayoutState, state_of
+from nodes.core.users.mail import held_until_us
 from nodes.core.users.registry import User
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
@@ -62,6 +63,8 @@ class Destinations:
             payout.ClearField("resolved_by")
         if status.HasField("destination"):
             status.destination.ClearField("set_by")
+        if until_us := held_until_us(await self._engine.query(partial(require_user, name)), clock.now_us()):
+            status.held_until.FromMicroseconds(until_us)
         return status
 
     async def read(self, name: str) -> pb.PayoutDestination | None:

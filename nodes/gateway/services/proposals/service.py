@@ -261,6 +261,8 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
             response = await self._execute(held.action, call, self._call_method)
             if isinstance(link := getattr(response, "link", None), ActivationLink) and link.code:
                 held.link = link
+            elif isinstance(link, ActivationLink) and link.is_mailed:
+                held.proposal.link.is_mailed = True
             outcome = held.action.judge(response)
         except RpcError as error:
             is_refused = isinstance(error, _REFUSALS) and not is_repeat  # The first run may have had an effect.

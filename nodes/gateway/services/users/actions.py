@@ -5,6 +5,8 @@ from collections.abc import Iterator
 from functools import partial
 from operator import attrgetter
 
+from msgspec.structs import replace
+
 from interbank.money import format_money
 from interbank.names import fold_user
 from interbank.v1 import access_pb2, proposal_pb2
@@ -12,7 +14,8 @@ from interbank.v1 import admin_pb2 as pb
 from interbank.v1.payment_pb2 import Balance
 from nodes.core.mandates import format_mandate_id
 from nodes.core.roles import Role
-from nodes.core.users.registry import NO_LIMITS, RegistryError, Task, User
+from nodes.core.users.mail import address_in, is_ordinary_member
+from nodes.core.users.registry import NO_LIMITS, Merchant, RegistryError, Task, User, set_disabled
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
@@ -22,6 +25,7 @@ from nodes.gateway.registry.live import check_names
 from nodes.gateway.registry.people import find_user, load_people
 from nodes.gateway.services.cash.drawers import list_drawers
 from nodes.gateway.services.checkout.mandates import find_grant
+from nodes.gateway.services.credentials.activation import load_contact
 from nodes.gateway.services.credentials.revocations import lock_user
 from nodes.gateway.services.payments.request_codec import parse_mandate_id
 from nodes.gateway.services.proposals.action import (
@@ -73,6 +77,7 @@ _DEPARTURE = (
     "The accounts are closed, and the login is disabled. This cannot be undone. The next payout run for members"
     " pays the money, and the name is erased 30 days after that."
 )
+_MAIL_OFF = "Turned off until a proposal restores them, because a lost phone may hold the mailbox too."
 _LEFT_OUT_SHOWN = 20
 _ROLES = {
     Role.CUSTOMER: "customer, who pays from their own accounts",
@@ -177,8 +182,11 @@ async def _describe_new_user(request: pb.AddUserRequest, scope: Scope) -> Descri
         )
     check_field("invite", request.invite or bool(request.subject), "is required for a user without a subject")
     login = [_describe_subject(request.subject)] if request.subject else []
+    blank = User(name, role, "", "", merchant=Merchant("") if request.HasField("merchant") else None)
+    address = scope.access.registry.mail_address(blank, codec.parse_contact(request.contact))
     if request.invite:
-        login.append(_describe_link(request))
+        login.append(_describe_link(request, address))
+    login += _describe_credential(address)
     common = list(_describe_common_fields(request, None, currency))
     linked = await _describe_linked_accounts(name, request, scope.engine)
     details = [("User", name), ("Role", _ROLES[role]), *login, *linked, *common]
@@ -230,8 +238,9 @@ async def _describe_user_change(request: pb.ChangeUserRequest, scope: Scope) -> 
         details.append(("Status", status))
     check_field("remove_passkeys", not request.remove_passkeys, "requires a new password in the same request")
     check_field("keep_mandates", request.invite or not request.keep_mandates, "requires `invite`")
+    address, mail_details = await _describe_mail(request, user, scope)
     if request.invite:
-        details.append(_describe_link(request))
+        details.append(_describe_link(request, address))
         replaced = f"Using the link replaces any password and all passkeys (currently {len(user.passkeys)})."
         replaced += (
             " The user's mandates stay active, including any that a thief has granted."
@@ -251,7 +260,7 @@ async def _describe_user_change(request: pb.ChangeUserRequest, scope: Scope) -> 
         details.append(("Merchant", "Removed: the user can no longer ask others for money."))
     details += await _describe_payout(request, user, scope.engine, currency)
     details += await _describe_new_contact(request, user, scope.engine)
-    details += _describe_common_fields(request, user, currency)
+    details += [*mail_details, *_describe_common_fields(request, user, currency)]
     subjects = ", ".join(dict.fromkeys(label.lower() for label, _ in details[1:-1])) or "nothing"
     if request.is_disabled or request.HasField("role") or request.HasField("subject"):
         effect = "The user's sessions and API keys are revoked, and the user's webhook endpoints are suspended."
@@ -290,7 +299,40 @@ async def _describe_new_contact(request: pb.ChangeUserRequest, user: User, engin
     return [_describe_contact(f"{new or 'Erased'} (before: {old or 'none'})")]
 
 
-def _describe_link(request: _Inviting) -> Detail:
+async def _describe_mail(request: pb.ChangeUserRequest, user: User, scope: Scope) -> tuple[str, list[Detail]]:
+    """Return the address that gets the user's links after a change, if any, and what the change does to mail."""
+    registry, contact = scope.access.registry, await scope.engine.query(partial(load_contact, user.name))
+    merchant = Merchant("") if request.HasField("merchant") else None if request.remove_merchant else user.merchant
+    new = replace(
+        set_disabled(user, request.is_disabled) if request.HasField("is_disabled") else user,
+        role=Role(request.role or user.role),
+        merchant=merchant,
+        identity=None if request.HasField("subject") else user.identity,
+        mail_links_off=user.mail_links_off and not request.restore_mail_links,
+    )
+    new_contact, details = codec.contact_after(request, contact), []
+    address = registry.mail_address(new, new_contact)
+    if request.restore_mail_links:
+        details.append(("Mailed links", "Turned on again. Check that no lost phone can still read the mailbox."))
+    # An address that gets no links yet may do so after a change that needs no description of it.
+    is_new = registry.has_mail and new.role is Role.CUSTOMER and address_in(new_contact) != address_in(contact)
+    if is_new or address != registry.mail_address(user, contact):
+        details += _describe_credential(address_in(new_contact) if is_new else address)
+    if request.HasField("language"):
+        details.append(("Language of mails", codec.parse_language(request.language) or "The default"))
+    return address, details
+
+
+def _describe_credential(address: str) -> list[Detail]:
+    text = (
+        f"The address {address} is a credential: whoever can read that mailbox can take over this user's wallet."
+    )
+    return [PersonalDetail(("Login by mail", text))] if address else []
+
+
+def _describe_link(request: _Inviting, address: str = "") -> Detail:
+    if address:
+        return PersonalDetail(("Activation link", f"The link will be mailed to {address}. No operator sees it."))
     return (
         "Activation link",
         f"{request.actor} receives a link, and the approver receives a code. Anyone who has both can log in as"
@@ -367,6 +409,7 @@ async def _lock_and_describe(request: pb.SecureUserRequest, scope: Scope) -> Des
         ("Status", "The user is locked out now. If you accept, the user is enabled again."),
         effect,
         _describe_link(request),
+        *([("Mailed links", _MAIL_OFF)] if access.registry.has_mail and is_ordinary_member(user) else []),
         (cautions.ADVICE_LABEL, cautions.CHECK_WHO_ASKS),
         reason,
     ]

@@ -10,9 +10,10 @@ from interbank.names import fold_user, is_user_name
 from interbank.v1 import admin_pb2 as pb
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED
 from interbank.v1.proposal_pb2 import STEP_STATE_DONE, STEP_STATE_LEFT, ProposalStep
+from nodes.common.clock import clock
 from nodes.core.closed_loop.batches import shorten
-from nodes.core.closed_loop.payout_plans import has_failed
-from nodes.core.closed_loop.payouts import Note, Payout
+from nodes.core.closed_loop.payout_plans import has_failed, is_held
+from nodes.core.closed_loop.payouts import LeftOut, Note, Payout
 from nodes.core.roles import Role
 from nodes.core.users.registry import Task, User
 from nodes.gateway.access import Access
@@ -23,7 +24,7 @@ from nodes.gateway.registry.idempotency import check_key
 from nodes.gateway.services.users import codec
 from nodes.gateway.services.users.offboarding import PAGE, parse_destination
 from nodes.gateway.services.users.task_progress import find_obstacle, read_balances
-from nodes.presentation.payouts import NOTE_TEXTS
+from nodes.presentation.payouts import LEFT_OUT_TEXTS, NOTE_TEXTS
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from nodes.storage.copy import pages
 
@@ -122,6 +123,7 @@ async def warn_of_replaced_ibans(requests: Sequence[pb.OffboardUserRequest], sta
 async def describe_destinations(requests: Sequence[pb.OffboardUserRequest], state: GatewayState) -> list[str]:
     """Say for each request where the money would be paid. The text is personal data."""
     stored = await state.store.tables.payouts.load_destinations(_names_of(requests))
+    users = await state.store.registry.load_users(stored)
 
     def describe(request: pb.OffboardUserRequest) -> str:
         own = stored.get(fold_user(request.name))
@@ -130,7 +132,10 @@ async def describe_destinations(requests: Sequence[pb.OffboardUserRequest], stat
             other = f". It replaces {own.iban}" if own and own.iban != iban else ""
             return f"{iban}, {' '.join(request.holder.split())} (entered by staff){other}"
         if own:
-            return f"{own.iban}, {own.holder} (entered by {own.set_by})"
+            held = (
+                f". {LEFT_OUT_TEXTS[LeftOut.MAIL_RESET]}" if is_held(own, users[own.user], clock.now_us()) else ""
+            )
+            return f"{own.iban}, {own.holder} (entered by {own.set_by}){held}"
         return "No IBAN yet" if any(balance.amount_minor for balance in request.balances) else "Nothing to pay"
 
     failed, note = await find_failed(requests, state), f". {NOTE_TEXTS[Note.FAILED_BEFORE]}"

@@ -546,10 +546,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         if merchant or request.remove_merchant:
             fields["merchant"] = merchant
         subject = request.subject and codec.parse_subject(request.subject)
-        limits, (names, contacts) = codec.changed_limits(request), _parse_erasable(request, name)
-        languages = {name: codec.parse_language(request.language)} if request.HasField("language") else {}
-        if request.restore_mail_links:
-            fields["mail_links_off"] = False
+        limits, (names, contacts, languages) = codec.changed_limits(request), _parse_erasable(request, name)
         if request.HasField("password_hash"):
             password_hashes[name] = codec.parse_password_hash(request.password_hash)
             fields["password_digest"] = rules.digest_password(request.password_hash)
@@ -580,10 +577,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                     f"{name} was removed by {old.enrolled_by}, and only that bank can reinstate the user"
                 )
             new = self._set_status(new, request, caller) if request.HasField("is_disabled") else new
-            link = None
-            if request.invite:
-                contact = codec.contact_after(request, await load_contact(name, state))
-                new, link = invite(new, caller, self._registry, contact, keeps_mandates=request.keep_mandates)
+            new, link = await self._invite_if_asked(new, request, caller, state)
             # A request that changes nothing still uses up its key.
             if new == old and not (
                 use.fingerprint
@@ -622,6 +616,16 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         revoked = await self._revoker.revoke_granted_mandates(name, why) if is_reset else []
         [described] = await self._query(partial(self._describe, users=[user]))
         return pb.ChangeUserResponse(user=described, revoked_mandates=revoked, link=link)
+
+    async def _invite_if_asked(
+        self, user: User, request: pb.ChangeUserRequest, caller: Caller, state: GatewayState
+    ) -> tuple[User, ActivationLink | None]:
+        """Restore mailed links and create a link, as far as the request asks for either."""
+        user = replace(user, mail_links_off=False) if request.restore_mail_links else user
+        if not request.invite:
+            return user, None
+        contact = codec.contact_after(request, await load_contact(user.name, state))
+        return invite(user, caller, self._registry, contact, keeps_mandates=request.keep_mandates)
 
     def _set_status(self, user: User, request: pb.ChangeUserRequest, caller: Caller) -> User:
         """Return the user enabled or disabled. Without a required approval, an operator can only lock the user."""
@@ -832,10 +836,11 @@ def _set_fields(user: User, fields: dict[str, object]) -> User:
     return replace(new, merchant=keep_float(user.merchant, new.merchant))
 
 
-def _parse_erasable(request: pb.ChangeUserRequest, name: str) -> tuple[dict[str, str], dict[str, str]]:
-    """Return the display name and the contact that a request sets, each by user name."""
+def _parse_erasable(request: pb.ChangeUserRequest, name: str) -> tuple[dict[str, str], ...]:
+    """Return the display name, the contact and the language that a request sets, each by user name."""
     names = {name: codec.parse_display_name(request.display_name)} if request.HasField("display_name") else {}
-    return names, {name: codec.parse_contact(request.contact)} if request.HasField("contact") else {}
+    contacts = {name: codec.parse_contact(request.contact)} if request.HasField("contact") else {}
+    return names, contacts, {name: codec.parse_language(request.language)} if request.HasField("language") else {}
 
 
 async def _find_creditors(state: GatewayState) -> Callable[[User], bool]:

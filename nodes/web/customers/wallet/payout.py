@@ -56,6 +56,7 @@ async def show_payouts(request: Request, console: CurrentConsole, session: Curre
         request,
         "payout.html.j2",
         destination=status.destination,
+        held_until=status.held_until if status.HasField("held_until") else None,
         payouts=[(payout, _describe_state(payout, zone)) for payout in status.payouts],
         balances=[balance for balance in funds.balances if balance.account in offered],
         funds=funds,

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from interbank.v1.activation_pb2 import ActivateRequest
-from interbank.v1.admin_pb2 import APPLY_MODE_ADD, ChangeUserRequest
+from interbank.v1.admin_pb2 import APPLY_MODE_ADD, MAIL_STATE_TURNED_OFF, ChangeUserRequest, SecureUserRequest
 from nodes.common.errors import CommandError
 from nodes.core.mandates import revocation_of
 from nodes.core.models import Kind
@@ -27,7 +27,7 @@ from tests.support.backups import folder as folder
 from tests.support.backups import restore_backup, save, saved_keys
 from tests.support.checkout import grant
 from tests.support.databases import alter
-from tests.support.gateway.administered import Administered, entry, hash_cheaply
+from tests.support.gateway.administered import Administered, deliver, entry, hash_cheaply
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.recovery import log_location, logging_commits, rebuild_gateway, refuse_losses
 from tests.support.registry import banks_request
@@ -157,6 +157,52 @@ def test_a_used_link_stays_used_and_an_unused_one_ends(folder, monkeypatch, comm
     bring_back(folder, backup, command, "an old copy")
     assert not asyncio.run(use(used))
     assert not asyncio.run(use(unused))
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_no_mailed_link_survives_but_the_invitations_and_the_safeguards_do(folder, monkeypatch, command):
+    async def invite():
+        async with running(folder) as gateway:
+            for name in ("alice", "bob", "carol"):
+                await gateway.change(name, contact=f"{name}@example.org")
+            for name in ("alice", "bob"):
+                await gateway.change(name, invite=True)
+            letters = await deliver(gateway)
+            await gateway.add("erin", password_hash="", contact="erin@example.org", invite=True)
+            return {letter.mail.user: letter.token for letter in letters}
+
+    async def go_on():
+        async with running(folder) as gateway:
+            assert await use(gateway, tokens["alice"])
+            await gateway.change("alice", contact="thief@example.org")
+            lost = SecureUserRequest(name="carol", invite=True, idempotency_key="k", actor="priya", reason="why")
+            await gateway.call("SecureUser", lost)
+
+    async def use(gateway, token):
+        service = ActivationService(gateway.engine, gateway.audit, gateway.access, gateway.submitter)
+        try:
+            return await service.Activate(ActivateRequest(token=token, new_password=NEW), None)
+        except NotFound:
+            return None
+
+    async def check():
+        async with running(folder) as gateway:
+            users = await gateway.users()
+            assert users["alice"].mail_address == ("" if command == "restore" else "thief@example.org")
+            assert users["alice"].HasField("payouts_held_until")
+            assert users["carol"].mail_state == MAIL_STATE_TURNED_OFF
+            assert not any([await use(gateway, token) for token in tokens.values()])
+            fresh = {letter.mail.user: letter.token for letter in await deliver(gateway) if letter.token}
+            assert fresh.keys() == {"bob", "erin"}
+            assert await use(gateway, fresh["bob"])
+
+    monkeypatch.setattr("nodes.gateway.services.users.codec.validate_password_hash", lambda _: None)
+    monkeypatch.setattr(Administered, "mail_secret", b"secret")
+    tokens = asyncio.run(invite())
+    backup = save(folder)[0]
+    asyncio.run(go_on())
+    bring_back(folder, backup, command, "an old copy")
+    asyncio.run(check())
 
 
 def test_a_restore_takes_the_changes_from_an_intact_database_without_a_log(folder, backup):

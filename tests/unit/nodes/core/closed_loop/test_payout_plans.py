@@ -67,6 +67,25 @@ def test_only_the_right_kind_of_destination_is_paid(run, user, destination, reas
     assert rules.find_obstacle(run, rules.address(run, CLAIM, payee), payee, ()) is reason
 
 
+@pytest.mark.parametrize(
+    ("destination", "is_leaver", "days", "reason"),
+    [
+        (OWN, False, 6.9, LeftOut.MAIL_RESET),
+        (OWN, False, -1, LeftOut.MAIL_RESET),  # The run was planned before the reset.
+        (OWN, False, 7, LeftOut.NONE),
+        (OWN, True, 6.9, LeftOut.MAIL_RESET),
+        (OWN, True, 7, LeftOut.NONE),
+        (BY_DAVE, True, 0, LeftOut.NONE),
+    ],
+)
+def test_a_members_own_iban_gets_nothing_for_seven_days_after_a_mailed_reset(destination, is_leaver, days, reason):
+    reset_at_us, owed = 10**15, replace(CLAIM, id="owed", run_id="", withdrawal_id="w", withdrawn_sequence=1)
+    run = replace(MEMBERS, planned_at_us=reset_at_us + int(days * 86_400 * 10**6))
+    payee = rules.Payee(replace(ANN, mail_reset_at_us=reset_at_us), destination, [owed] * is_leaver)
+    payout = rules.address(run, replace(CLAIM, replaces="owed" * is_leaver), payee)
+    assert rules.find_obstacle(run, payout, payee, ()) is reason
+
+
 def test_a_large_amount_comes_first_and_a_full_run_leaves_out_the_newest_request(monkeypatch):
     monkeypatch.setattr(rules, "PAYOUTS_MAX", 3)
     amounts = {"ann": 10, "ben": 100, "zoe": 101, "cat": 10}

@@ -2,13 +2,11 @@
 
 import asyncio
 from contextlib import asynccontextmanager
-from functools import partial
 
 import pytest
 
 from nodes.common.tasks import cancel_all
 from nodes.core.users.mail import MailKind, MailState, new_mail
-from nodes.gateway.registry.live import LiveRegistry
 from nodes.gateway.services.mail.outbox import Letter
 from nodes.gateway.services.mail.sender import MailSender, compose
 from nodes.security.mail_server import MailError
@@ -31,10 +29,9 @@ def server(tmp_path):
 
 
 @pytest.fixture
-async def gateway(administered, monkeypatch):
+async def gateway(administered):
     """Return a gateway in which anna's invitation is queued."""
-    registry = partial(LiveRegistry, mail_secret=b"secret")
-    monkeypatch.setattr("tests.support.gateway.administered.LiveRegistry", registry)
+    administered.mail_secret = b"secret"
     await administered.start()
     await administered.apply([entry("alice")])
     await invite(administered, "anna")

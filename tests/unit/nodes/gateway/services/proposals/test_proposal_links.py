@@ -5,6 +5,7 @@ import pytest
 from nodes.common.clock import clock
 from nodes.core.roles import Role
 from nodes.gateway.services.proposals.service import AwaitingApproval
+from tests.support.gateway.administered import deliver
 from tests.support.gateway.desk import AS_DAVE, KNOWN_HASH
 from tests.support.gateway.desk import desk as desk
 
@@ -38,6 +39,20 @@ async def test_the_proposer_gets_the_link_the_approver_the_code_and_others_nothi
     [], [code] = await gather_secrets(desk, desk.olga)
     assert await opens(desk, fields["name"], token, code)
     assert not await opens(desk, fields["name"], token, "")
+
+
+async def test_a_mailed_link_reaches_no_operator_and_its_address_needs_an_approver(desk):
+    desk.gateway.registry.has_mail, address = True, "bob@example.org"
+    for fields in ({"contact": address}, {"contact": address, "is_disabled": True}, {"restore_mail_links": True}):
+        await desk.propose("ChangeUser", name="bob", **fields, **AS_DAVE)
+    assert not (await desk.gateway.users())["bob"].contact
+    proposal = await desk.propose("ChangeUser", contact=address, **INVITE_BOB)
+    assert str(proposal).count(address) == 3  # It is the contact, the link's recipient, and a credential.
+    assert (await desk.accept(proposal)).link.is_mailed
+    assert [letter.recipient for letter in await deliver(desk.gateway)] == [address]
+    for caller in (desk.dave, desk.olga):
+        shown = (await desk.call(caller, "GetProposal", id=proposal.id)).proposal.link
+        assert (shown.is_mailed, shown.token, shown.code) == (True, "", "")
 
 
 async def test_swapping_roles_in_a_second_proposal_gives_nobody_a_matching_pair(desk):

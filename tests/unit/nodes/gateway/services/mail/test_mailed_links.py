@@ -1,0 +1,306 @@
+"""Mailed links, at a gateway without a network or a mail server."""
+
+import asyncio
+
+import pytest
+
+from interbank.v1 import admin_pb2 as pb
+from nodes.common.clock import clock
+from nodes.common.tasks import cancel_all
+from nodes.core.roles import Role
+from nodes.core.users.activation import decode_token, encode_token
+from nodes.core.users.display_names import DisplayName
+from nodes.core.users.mail import MailKind, address_in
+from nodes.gateway.services.mail import outbox
+from nodes.gateway.services.mail.link_requests import OVERALL, PER_MEMBER, PER_SOURCE, LinkRequests
+from nodes.presentation.users import INVITED, LINK_EXPIRED, describe_status
+from nodes.rpc.errors import ResourceExhausted
+from nodes.storage.gateway_changes import GatewayChanges, RowChange
+from tests.support.gateway.administered import deliver
+from tests.support.gateway.calling import Passkeys, refusal
+from tests.support.gateway.engine import OPERATOR
+from tests.support.gateway.enrolling import CONSOLE
+
+pytestmark = pytest.mark.slow
+
+ADDRESS, PASSWORD = "Nina@example.org", "seven green kettles"
+WHY = {"actor": "olga", "reason": "why"}
+HOUR_US = 3600 * 10**6
+
+
+class Office(Passkeys):
+    """nina is an ordinary member with a password. ``now_s`` is the time of the rate limits."""
+
+    now_s = 0.0
+
+    async def request_link(self, text=ADDRESS, source="host"):
+        """Request a link, and return the tokens that are mailed."""
+        self.requests.accept(text, "", source)
+        await self.requests.waiting.join()
+        return [letter.token for letter in await deliver(self.gateway) if letter.token]
+
+    async def invite(self, name="nina", **fields):
+        return (await self.call(OPERATOR, "ChangeUser", name=name, invite=True, **WHY, **fields)).link
+
+    async def add_invited(self, **fields):
+        fields = {"name": "omar", "role": Role.CUSTOMER, "contact": "omar@example.org", "invite": True} | fields
+        return (await self.call(OPERATOR, "AddUser", **fields, **WHY)).link
+
+    async def use(self, token, **fields):
+        return await self.call(CONSOLE, "Activate", token=token, new_password=PASSWORD, **fields)
+
+    async def is_void(self, token):
+        return await refusal(self.call(CONSOLE, "CheckActivation", token=token)) == "NOT_FOUND"
+
+    async def user(self, name="nina"):
+        return (await self.gateway.users())[name]
+
+    async def stored(self):
+        return await self.gateway.engine.query(lambda state: state.store.tables.mail.read_rows(0, 100))
+
+
+@pytest.fixture
+async def office(enrolling):
+    office = await Office(enrolling).start()
+    gateway, gateway.mail_secret = office.gateway, b"secret"
+    await office.fail_over()
+    await office.enrolling.declare(staff=None)  # The administrator trusts the addresses, of which there are none.
+    await gateway.add("nina", contact=f"{ADDRESS}, 4711", display_name="Nina Roe", accounts=[{"bank": "HDFC"}])
+    office.requests = LinkRequests(gateway.engine, gateway.registry, lambda: office.now_s)
+    running = asyncio.create_task(office.requests.run())
+    yield office
+    await cancel_all(running)
+
+
+@pytest.fixture
+def advance(monkeypatch):
+    def advance(hours):
+        later_us = clock.now_us() + int(hours * HOUR_US)
+        monkeypatch.setattr(clock, "now_us", lambda: later_us)
+
+    return advance
+
+
+@pytest.mark.parametrize(
+    "contact",
+    [
+        "4711",
+        "a@x.org b@x.org",
+        "a@x",
+        "a@x.org\nBcc:b",
+        '"a"@x.org',
+        "=?utf-8?q?b?=@x.org",
+        "a%y.org@x.org",
+        "ä@x.org",
+    ],
+)
+def test_a_contact_without_exactly_one_plain_address_has_none(contact):
+    assert not address_in(contact)
+
+
+async def test_an_invitation_waits_through_a_failover_and_works_once(office):
+    link = await office.add_invited(language="de")
+    assert (link.is_mailed, link.token, link.code) == (True, "", "")
+    await office.fail_over()
+    assert (await office.user("omar")).mail_state == pb.MAIL_STATE_QUEUED
+    [letter] = await deliver(office.gateway)
+    assert (letter.recipient, letter.language, letter.is_reset) == ("omar@example.org", "de", False)
+    assert (await office.user("omar")).mail_state == pb.MAIL_STATE_SENT
+    await office.fail_over()
+    await office.use(letter.token, language="en")
+    user = await office.user("omar")
+    assert (user.mail_state, user.language) == (pb.MAIL_STATE_QUALIFIES, "en")
+    assert not user.HasField("payouts_held_until")
+    assert await office.is_void(letter.token)
+    assert not await office.stored()
+    assert letter.token not in str(office.gateway.audit.mock_calls)
+
+
+async def test_an_invitation_lasts_seven_days_from_its_sending(office, advance):
+    await office.add_invited()
+    advance(10 * 24)
+    assert (await office.user("omar")).link_expires_at.ToMicroseconds() > clock.now_us()
+    [letter] = await deliver(office.gateway)
+    advance(7 * 24 - 1)
+    assert await office.call(CONSOLE, "CheckActivation", token=letter.token)
+    advance(1)
+    assert await office.is_void(letter.token)
+    assert (await office.user("omar")).link_expires_at.ToMicroseconds() <= clock.now_us()
+
+
+async def test_a_new_invitation_voids_the_old_one_but_a_repeated_request_does_not(office):
+    await office.invite()
+    [old] = await deliver(office.gateway)
+    await office.invite(idempotency_key="k")
+    [new] = await deliver(office.gateway)
+    assert (await office.invite(idempotency_key="k")).is_mailed
+    assert not await deliver(office.gateway)
+    assert await office.is_void(old.token)
+    assert await office.use(new.token)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"role": Role.AUDITOR}, {"merchant": {"name": "Stall"}}, {"contact": "4711"}, {"contact": "a@x.org b@x.org"}],
+)
+async def test_everybody_else_keeps_the_ceremony(office, fields):
+    link = await office.add_invited(**fields)
+    assert link.token
+    assert not link.is_mailed
+    assert not await office.request_link("omar")
+
+
+async def test_asking_changes_nothing_and_using_a_link_resets_the_login(office, advance):
+    await office.invite(keep_mandates=True)
+    [invitation] = await deliver(office.gateway)
+    assert await office.grant("nina", "bob")
+    head = office.gateway.state.chain.head
+    [first], [second] = await office.request_link(" nina@EXAMPLE.org "), await office.request_link("Nina")
+    assert office.gateway.state.chain.head == head
+    assert await office.gateway.log_in("nina")
+    assert (await office.call(CONSOLE, "CheckActivation", token=invitation.token)).holds_payouts
+    login = (await office.use(first, start_session=True)).login
+    assert await office.is_void(second)
+    assert await office.is_void(invitation.token)
+    assert await refusal(office.gateway.log_in("nina"))
+    session = office.as_token(login.token)
+    assert (await office.call(session, "GetPayoutStatus")).HasField("held_until")
+    assert not await office.active_mandates("nina")
+    [notice] = await deliver(office.gateway)
+    assert (notice.mail.kind, notice.recipient, notice.token) == (MailKind.RESET_NOTICE, ADDRESS, "")
+    advance(7 * 24 + 1)
+    assert not (await office.user()).HasField("payouts_held_until")
+
+
+async def test_a_requested_link_lasts_an_hour_and_cannot_be_altered(office, advance):
+    await office.gateway.add("omar", contact=ADDRESS)
+    await office.invite()
+    await deliver(office.gateway)
+    [token] = await office.request_link("nina")
+    secret = decode_token(token)[:20]
+    for forged in (
+        encode_token("r", secret, "omar"),
+        encode_token("r", b"\xff" + secret[1:], "nina"),
+        f"i{token[1:]}",
+        "r",
+        "rä",
+    ):
+        assert await office.is_void(forged)
+    advance(0.99)
+    assert await office.call(CONSOLE, "CheckActivation", token=token)
+    advance(0.01)
+    assert await office.is_void(token)
+
+
+@pytest.mark.parametrize(
+    ("change", "undo"),
+    [
+        ({"role": Role.AUDITOR}, {"role": Role.CUSTOMER}),
+        ({"merchant": {"name": "Stall"}}, {"remove_merchant": True}),
+        ({"merchant": {"name": "Desk", "is_cashier": True}}, {"remove_merchant": True}),
+        ({"is_disabled": True}, {"is_disabled": False}),
+        ({"contact": "4711"}, {"contact": f"{ADDRESS}, 4711"}),
+    ],
+)
+async def test_links_die_for_good_when_a_member_stops_qualifying(office, change, undo):
+    await office.invite()
+    tokens = await office.request_link()
+    assert len(tokens) == 2
+    assert describe_status(await office.user()) != LINK_EXPIRED
+    await office.gateway.change("nina", **change)
+    assert describe_status(await office.user()) != INVITED
+    assert not await office.request_link("nina")
+    assert all([await office.is_void(token) for token in tokens])
+    await office.gateway.change("nina", **undo)
+    assert all([await office.is_void(token) for token in tokens])
+
+
+async def test_links_die_with_the_mail_server_setting(office):
+    [token], office.gateway.mail_secret = await office.request_link(), b""
+    await office.fail_over()
+    assert await office.is_void(token)
+    assert await refusal(office.call(CONSOLE, "RequestLink", address_or_name="nina")) == "FAILED_PRECONDITION"
+    assert (await office.invite()).token
+
+
+async def test_a_secured_member_gets_no_link(office):
+    await office.call(OPERATOR, "SecureUser", name="nina", **WHY)
+    assert not await office.request_link()
+    assert (await office.invite()).token
+
+
+async def test_a_lost_phone_turns_mailed_links_off_until_they_are_restored(office):
+    replaced = await office.call(OPERATOR, "SecureUser", name="nina", invite=True, idempotency_key="k", **WHY)
+    await office.use(replaced.link.token)
+    assert (await office.user()).mail_state == pb.MAIL_STATE_TURNED_OFF
+    assert not (await office.user()).HasField("payouts_held_until")
+    assert not await office.request_link()
+    await office.gateway.change("nina", restore_mail_links=True)
+    assert await office.request_link()
+
+
+async def test_every_former_address_is_told_and_then_forgotten(office):
+    await office.gateway.change("nina", is_disabled=True)
+    for contact in ("thief@example.org", "other@example.org"):
+        await office.gateway.change("nina", contact=contact)
+    letters = await deliver(office.gateway)
+    assert [(it.recipient, it.token) for it in letters] == [(ADDRESS, ""), ("thief@example.org", "")]
+    assert not await office.stored()
+
+
+async def test_a_rejected_address_is_shown_and_its_correction_gets_the_invitation(office):
+    await office.add_invited()
+    await deliver(office.gateway, outbox.mark_rejected)
+    user = await office.user("omar")
+    assert (user.mail_state, describe_status(user)) == (pb.MAIL_STATE_REJECTED, LINK_EXPIRED)
+    user = await office.gateway.change("omar", contact="right@example.org")
+    assert (user.mail_state, describe_status(user)) == (pb.MAIL_STATE_QUEUED, INVITED)
+    assert [it.recipient for it in await deliver(office.gateway) if it.token] == ["right@example.org"]
+
+
+async def test_an_invitation_that_is_renewed_while_the_old_one_is_sent_stays_queued(office):
+    await office.invite()
+    [old] = await office.stored()
+    await office.invite()
+    await office.gateway.engine.query(lambda state: outbox.mark_sent(old, clock.now_us(), state))
+    assert await deliver(office.gateway)
+
+
+async def test_erasing_a_former_member_erases_her_mails(office):
+    await office.gateway.change("nina", contact="new@example.org", invite=True)
+    assert len(await office.stored()) == 2
+    await office.gateway.change("nina", is_disabled=True, display_name="")
+    assert not await office.stored()
+
+
+async def test_a_flood_sends_few_mails_and_leaves_the_member_a_link_that_works(office):
+    counts = [len(await office.request_link(text, f"host{n}")) for n, text in enumerate(["nina", ADDRESS] * 5)]
+    assert sum(counts) == PER_MEMBER[0]
+    office.now_s += 3599
+    assert await office.request_link()
+    assert await office.gateway.log_in("nina")
+
+
+async def test_a_source_is_limited_whomever_it_names_and_a_flood_stops_no_newcomer(office):
+    for _ in range(PER_SOURCE[0]):
+        office.requests.accept("nobody", "", "one")
+    for text in ("nina", "nobody"):
+        with pytest.raises(ResourceExhausted):
+            office.requests.accept(text, "", "one")
+    for number in range(OVERALL[0]):
+        office.requests.accept("nobody\0", "", f"bot{number}")
+    with pytest.raises(ResourceExhausted):
+        office.requests.accept("nobody", "", "bot0")
+    assert await office.request_link(source="newcomer")
+
+
+async def test_the_addresses_of_an_earlier_release_are_found(office):
+    gateway = office.gateway
+    old = RowChange(
+        "display_name", [DisplayName("nina", "", 0, "old@example.org", 1)], DisplayName.__struct_fields__[1:]
+    )
+    await gateway.engine.query(lambda state: state.store.commit(GatewayChanges(rows=[old])))
+    office.requests = LinkRequests(gateway.engine, gateway.registry)
+    running = asyncio.create_task(office.requests.run())
+    assert await office.request_link("old@example.org")
+    await cancel_all(running)
