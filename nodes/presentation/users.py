@@ -1,8 +1,13 @@
-"""Says whether a user can log in."""
+"""Says whether a user can log in, and what an import of members does."""
 
+from collections.abc import Sequence
 from datetime import UTC, datetime
+from typing import NamedTuple
 
+from interbank.money import format_money
 from interbank.v1 import admin_pb2
+from interbank.v1.proposal_pb2 import STEP_STATE_DECLINED, ProposalStep
+from nodes.core.closed_loop.batches import shorten
 
 INVITED = "invited"
 LINK_EXPIRED = "link expired"
@@ -17,3 +22,71 @@ def describe_status(listed: admin_pb2.User) -> str:
     if not listed.HasField("link_expires_at"):
         return "no password"
     return INVITED if listed.link_expires_at.ToDatetime(UTC) > datetime.now(UTC) else LINK_EXPIRED
+
+
+class ImportSummary(NamedTuple):
+    """What the proposer and the approver of an import read. Only ``groups`` contains personal data."""
+
+    title: str
+    details: list[tuple[str, str]]
+    warnings: list[str]
+    groups: dict[str, list[ProposalStep]]
+    """The members by their action, with the smallest group first."""
+    has_effect: bool
+
+
+def describe_imported(member: admin_pb2.ImportedMember, verdict: admin_pb2.ImportVerdict) -> ProposalStep:
+    """Return the step that shows one member of an import."""
+    step = ProposalStep(action="Skip an existing member", account=f"{member.name}@{member.bank}")
+    step.name, step.note = member.display_name, member.contact
+    if verdict.error:
+        step.action, step.state = "Leave out", STEP_STATE_DECLINED
+    elif verdict.gets_contact:
+        step.action = "Set the contact of an existing member"
+    elif verdict.outcome == admin_pb2.IMPORT_OUTCOME_ADDED:
+        step.action = "Add and invite by mail" if verdict.is_mailed else "Add without a link"
+        step.amount_minor = member.opening_minor
+        step.note += f" ({member.language})" if member.language else ""
+    step.action += ", with a shared address" if verdict.shares_address else ""
+    return step
+
+
+def summarize_import(
+    members: Sequence[admin_pb2.ImportedMember], verdicts: Sequence[admin_pb2.ImportVerdict], currency: str
+) -> ImportSummary:
+    """Describe an import, given one verdict for each member."""
+    pairs, groups = [*zip(members, verdicts, strict=True)], dict[str, list[ProposalStep]]()
+    for step in (describe_imported(*pair) for pair in pairs):
+        groups.setdefault(step.action, []).append(step)
+    added = [member for member, verdict in pairs if verdict.outcome == admin_pb2.IMPORT_OUTCOME_ADDED]
+    updated = [member.name for member, verdict in pairs if verdict.gets_contact]
+    shared = [member.name for member, verdict in pairs if verdict.shares_address]
+    mailed, total_minor = sum(it.is_mailed for it in verdicts), sum(member.opening_minor for member in added)
+    total, details, warnings = format_money(total_minor, currency), [], []
+    title = f"Import {_count_members(len(added))}"
+    if total_minor:
+        title += f", and create {total}"
+        details.append(("Opening balances", f"The opening balances create {total}, which can be spent at once."))
+    if mailed:
+        text = "Whoever reads mail to a member's address can use her account."
+        details.append(("Invitations", f"An invitation is mailed to {_count_members(mailed)}. {text}"))
+    if unmailed := len(added) - mailed:
+        text = "Such a member cannot log in until staff create an activation link on her page."
+        details.append(("Without a link", f"No invitation can be mailed to {_count_members(unmailed)}. {text}"))
+    if updated:
+        title += f", and change {len(updated):,} who {'exists' if len(updated) == 1 else 'exist'}"
+        warnings.append(
+            f"This sets the contact of existing members: {shorten(updated)}. An email address is a credential:"
+            " whoever reads its mail can take over the account and its money. Check each address."
+        )
+    if shared:
+        warnings.append(
+            f"These members would share an email address with another user: {shorten(shared)}. Whoever reads its"
+            " mail can use all of those accounts."
+        )
+    ordered = dict(sorted(groups.items(), key=lambda group: len(group[1])))
+    return ImportSummary(title, details, warnings, ordered, bool(added or updated))
+
+
+def _count_members(count: int) -> str:
+    return f"{count:,} new {'member' if count == 1 else 'members'}"

@@ -188,6 +188,16 @@ class AdminClient(Connection):
         """Return the balances of members, and what would prevent each of them from leaving."""
         return self._call(lambda: self._admin.PreviewOffboarding, request, timeout=deadlines.slow_call_s)
 
+    def preview_user_import(
+        self, request: admin_pb2.PreviewUserImportRequest
+    ) -> admin_pb2.PreviewUserImportResponse:
+        """Return what an import would do with each member."""
+        return self._call(lambda: self._admin.PreviewUserImport, request, timeout=deadlines.slow_call_s)
+
+    def import_users(self, request: admin_pb2.ImportUsersRequest) -> admin_pb2.ImportUsersResponse:
+        """Add many members. A repeat does only what is left."""
+        return self._call(lambda: self._admin.ImportUsers, request, timeout=deadlines.slow_call_s)
+
     def offboard_users(self, request: admin_pb2.OffboardUsersRequest) -> admin_pb2.OffboardUsersResponse:
         """Let members leave. It is safe to repeat the same request."""
         return self._call(lambda: self._admin.OffboardUsers, request, timeout=deadlines.slow_call_s)

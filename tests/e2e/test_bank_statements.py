@@ -10,6 +10,7 @@ import signal
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date, timedelta
 from decimal import Decimal
+from secrets import token_urlsafe
 from types import SimpleNamespace
 from uuid import uuid4
 
@@ -443,3 +444,33 @@ def test_operators_with_passkeys_use_every_form_of_the_payouts(campus, operators
     button(olga, "Propose the run").click()
     accept(olga, omar)
     assert [run["state"] for run in list_runs()] == ["sealed"] * 2
+
+
+@pytest.mark.ci
+def test_staff_import_a_file_of_members_as_one_proposal(campus, operators):
+    def upload(*rows):
+        content = "\n".join(["name,bank,display_name,email,member_number,language", *rows]).encode()
+        olga.get_by_label("CSV file").set_input_files({"name": "m.csv", "mimeType": "text/csv", "buffer": content})
+        button(olga, "Preview").click()
+
+    olga, omar = operators
+    olga.goto("/users")
+    olga.get_by_role("link", name="Import members").click()
+    upload("new0,UNI,,,,", "new1,NONE,,,,", "new2,UNI,<b>,,,")
+    expect(olga.locator("#errors li")).to_contain_text(["Line 3", "Line 4"])
+    look_at(olga, "import-errors")
+    # Random member numbers make the form, even compressed, larger than any form but an operator's may be.
+    rows = [
+        f"new{number},UNI,Zoë Müller,new{number}@campus.example,{token_urlsafe(128)},de" for number in range(600)
+    ]
+    upload(*rows, "m0,UNI,,m0@campus.example,17,", "twin,UNI,,m1@campus.example,,")
+    expect(olga.locator("form .notice")).to_contain_text(["m0", "twin"])
+    look_at(olga, "import-preview")
+    confirm(olga, "spring semester")
+    omar.goto(olga.get_by_role("link", name="View the proposal").get_attribute("href"))
+    expect(omar.locator("main")).to_contain_text("new299@campus.example")
+    look_at(omar, "import-proposal")
+    accept(olga, omar)
+    users = json.loads(campus.run("user", "ls", "new", "-o", "json"))["users"]
+    assert [user["status"] for user in users] == ["no password"] * 600
+    wait_until(lambda: "twin@UNI" in campus.run("account", "ls"), "the last account to be opened")

@@ -218,7 +218,7 @@ def test_the_other_screens_are_accessible_and_fit_a_phone(cluster, open_page, al
         "eve": f"/payments /payments/{paid} /accounts /drawers /users /audit-log /chaos"
         " /reconciliation /reconciliation/members /payouts /payouts/new",
         "dave": f"/reversals/{paid} /accounts/bob@HDFC?verb=freeze"
-        " /users/_new /users/_leave/list /users/shop /users/shop?verb=invite",
+        " /users/_new /users/_import/file /users/_leave/list /users/shop /users/shop?verb=invite",
     }.items():
         page = open_page(cluster, user, "/login")
         for path in paths.split():

@@ -120,6 +120,46 @@ APPLY_MODE_OVERWRITE: ApplyMode.ValueType  # 2
 """Writes everything that the file declares, and disables the users who came from the file and have left it."""
 Global___ApplyMode: typing_extensions.TypeAlias = ApplyMode
 
+class _ImportOutcome:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _ImportOutcomeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_ImportOutcome.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    IMPORT_OUTCOME_UNSPECIFIED: _ImportOutcome.ValueType  # 0
+    """Not used."""
+    IMPORT_OUTCOME_ADDED: _ImportOutcome.ValueType  # 1
+    """The member is added."""
+    IMPORT_OUTCOME_SKIPPED: _ImportOutcome.ValueType  # 2
+    """The member already exists."""
+    IMPORT_OUTCOME_EXPIRED: _ImportOutcome.ValueType  # 3
+    """The member exists and has no credential, and her expired invitation is not renewed."""
+    IMPORT_OUTCOME_RENEWED: _ImportOutcome.ValueType  # 4
+    """The member's expired invitation is renewed."""
+    IMPORT_OUTCOME_REPEATED: _ImportOutcome.ValueType  # 5
+    """The link that an earlier request with the same `link_key` has created is replaced."""
+    IMPORT_OUTCOME_REFUSED: _ImportOutcome.ValueType  # 6
+    """The row has an error, and changes nothing."""
+
+class ImportOutcome(_ImportOutcome, metaclass=_ImportOutcomeEnumTypeWrapper):
+    """What an import does with a member."""
+
+IMPORT_OUTCOME_UNSPECIFIED: ImportOutcome.ValueType  # 0
+"""Not used."""
+IMPORT_OUTCOME_ADDED: ImportOutcome.ValueType  # 1
+"""The member is added."""
+IMPORT_OUTCOME_SKIPPED: ImportOutcome.ValueType  # 2
+"""The member already exists."""
+IMPORT_OUTCOME_EXPIRED: ImportOutcome.ValueType  # 3
+"""The member exists and has no credential, and her expired invitation is not renewed."""
+IMPORT_OUTCOME_RENEWED: ImportOutcome.ValueType  # 4
+"""The member's expired invitation is renewed."""
+IMPORT_OUTCOME_REPEATED: ImportOutcome.ValueType  # 5
+"""The link that an earlier request with the same `link_key` has created is replaced."""
+IMPORT_OUTCOME_REFUSED: ImportOutcome.ValueType  # 6
+"""The row has an error, and changes nothing."""
+Global___ImportOutcome: typing_extensions.TypeAlias = ImportOutcome
+
 @typing.final
 class UserLimits(google.protobuf.message.Message):
     """Limits on how much a user may pay, across all of the user's accounts."""
@@ -1599,6 +1639,201 @@ class OffboardUsersResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["left_out", b"left_out"]) -> None: ...
 
 Global___OffboardUsersResponse: typing_extensions.TypeAlias = OffboardUsersResponse
+
+@typing.final
+class ImportedMember(google.protobuf.message.Message):
+    """One row of a list of members to import."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    BANK_FIELD_NUMBER: builtins.int
+    OPENING_MINOR_FIELD_NUMBER: builtins.int
+    DISPLAY_NAME_FIELD_NUMBER: builtins.int
+    CONTACT_FIELD_NUMBER: builtins.int
+    LANGUAGE_FIELD_NUMBER: builtins.int
+    LINK_KEY_FIELD_NUMBER: builtins.int
+    PROPOSED_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """The member's user name. Required."""
+    bank: builtins.str
+    """The bank at which the member has her account. Required."""
+    opening_minor: builtins.int
+    """The opening balance, in minor units."""
+    display_name: builtins.str
+    """The member's display name (see `AddUserRequest`)."""
+    contact: builtins.str
+    """The member's email address, her member number, or both, separated by a comma and a space."""
+    language: builtins.str
+    """The language of a new member's mail, such as `de`."""
+    link_key: builtins.str
+    """Asks for an activation link if the member's invitation is not mailed. Use a random value of up to 64 printable
+    ASCII characters. A repeat with the same value replaces that link, unless the user has changed since. Only the
+    operator's certificate may set this field.
+    """
+    @property
+    def proposed(self) -> Global___ImportVerdict:
+        """What the approver was told about this member. The gateway fills it in, and ignores the caller's value."""
+
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        bank: builtins.str = ...,
+        opening_minor: builtins.int = ...,
+        display_name: builtins.str = ...,
+        contact: builtins.str = ...,
+        language: builtins.str = ...,
+        link_key: builtins.str = ...,
+        proposed: Global___ImportVerdict | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["proposed", b"proposed"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "contact", b"contact", "display_name", b"display_name", "language", b"language", "link_key", b"link_key", "name", b"name", "opening_minor", b"opening_minor", "proposed", b"proposed"]) -> None: ...
+
+Global___ImportedMember: typing_extensions.TypeAlias = ImportedMember
+
+@typing.final
+class ImportVerdict(google.protobuf.message.Message):
+    """What happens to one member of an import."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    OUTCOME_FIELD_NUMBER: builtins.int
+    ERROR_FIELD_NUMBER: builtins.int
+    GETS_CONTACT_FIELD_NUMBER: builtins.int
+    IS_MAILED_FIELD_NUMBER: builtins.int
+    SHARES_ADDRESS_FIELD_NUMBER: builtins.int
+    LINK_FIELD_NUMBER: builtins.int
+    outcome: Global___ImportOutcome.ValueType
+    """Whether the member is added, skipped, invited again or refused."""
+    error: builtins.str
+    """Why the row is refused, in words."""
+    gets_contact: builtins.bool
+    """True if an existing member receives the row's contact."""
+    is_mailed: builtins.bool
+    """True if the member's invitation is mailed."""
+    shares_address: builtins.bool
+    """True if the row sets an email address that another row or another user also has. `ImportUsers` omits it."""
+    @property
+    def link(self) -> interbank.v1.activation_pb2.ActivationLink:
+        """The link that `ImportUsers` has created for a `link_key`."""
+
+    def __init__(
+        self,
+        *,
+        outcome: Global___ImportOutcome.ValueType = ...,
+        error: builtins.str = ...,
+        gets_contact: builtins.bool = ...,
+        is_mailed: builtins.bool = ...,
+        shares_address: builtins.bool = ...,
+        link: interbank.v1.activation_pb2.ActivationLink | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["link", b"link"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["error", b"error", "gets_contact", b"gets_contact", "is_mailed", b"is_mailed", "link", b"link", "outcome", b"outcome", "shares_address", b"shares_address"]) -> None: ...
+
+Global___ImportVerdict: typing_extensions.TypeAlias = ImportVerdict
+
+@typing.final
+class PreviewUserImportRequest(google.protobuf.message.Message):
+    """The request message of `PreviewUserImport`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MEMBERS_FIELD_NUMBER: builtins.int
+    RENEW_FIELD_NUMBER: builtins.int
+    renew: builtins.bool
+    """As in `ImportUsersRequest`."""
+    @property
+    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ImportedMember]:
+        """The members, each of whom may appear once. Required."""
+
+    def __init__(
+        self,
+        *,
+        members: collections.abc.Iterable[Global___ImportedMember] | None = ...,
+        renew: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["members", b"members", "renew", b"renew"]) -> None: ...
+
+Global___PreviewUserImportRequest: typing_extensions.TypeAlias = PreviewUserImportRequest
+
+@typing.final
+class PreviewUserImportResponse(google.protobuf.message.Message):
+    """The response message of `PreviewUserImport`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    VERDICTS_FIELD_NUMBER: builtins.int
+    @property
+    def verdicts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ImportVerdict]:
+        """One verdict for each member, in the order of the request."""
+
+    def __init__(
+        self,
+        *,
+        verdicts: collections.abc.Iterable[Global___ImportVerdict] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["verdicts", b"verdicts"]) -> None: ...
+
+Global___PreviewUserImportResponse: typing_extensions.TypeAlias = PreviewUserImportResponse
+
+@typing.final
+class ImportUsersRequest(google.protobuf.message.Message):
+    """The request message of `ImportUsers`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MEMBERS_FIELD_NUMBER: builtins.int
+    RENEW_FIELD_NUMBER: builtins.int
+    ACTOR_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
+    renew: builtins.bool
+    """Whether to invite the members who have neither a credential nor a valid invitation. Only the operator's
+    certificate may set this field.
+    """
+    actor: builtins.str
+    """The user name of the person who makes this change (see `AddUserRequest`)."""
+    reason: builtins.str
+    """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
+    operator_password: builtins.str
+    """The password of the operator who makes this change (see `AddUserRequest`)."""
+    @property
+    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ImportedMember]:
+        """The members, each of whom may appear once. Required."""
+
+    def __init__(
+        self,
+        *,
+        members: collections.abc.Iterable[Global___ImportedMember] | None = ...,
+        renew: builtins.bool = ...,
+        actor: builtins.str = ...,
+        reason: builtins.str = ...,
+        operator_password: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "members", b"members", "operator_password", b"operator_password", "reason", b"reason", "renew", b"renew"]) -> None: ...
+
+Global___ImportUsersRequest: typing_extensions.TypeAlias = ImportUsersRequest
+
+@typing.final
+class ImportUsersResponse(google.protobuf.message.Message):
+    """The response message of `ImportUsers`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    VERDICTS_FIELD_NUMBER: builtins.int
+    @property
+    def verdicts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ImportVerdict]:
+        """One verdict for each member, in the order of the request."""
+
+    def __init__(
+        self,
+        *,
+        verdicts: collections.abc.Iterable[Global___ImportVerdict] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["verdicts", b"verdicts"]) -> None: ...
+
+Global___ImportUsersResponse: typing_extensions.TypeAlias = ImportUsersResponse
 
 @typing.final
 class OffboardUserResponse(google.protobuf.message.Message):

@@ -102,6 +102,16 @@ class AdminServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_admin__pb2.OffboardUsersRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_admin__pb2.OffboardUsersResponse.FromString,
                 _registered_method=True)
+        self.PreviewUserImport = channel.unary_unary(
+                '/interbank.v1.AdminService/PreviewUserImport',
+                request_serializer=interbank_dot_v1_dot_admin__pb2.PreviewUserImportRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_admin__pb2.PreviewUserImportResponse.FromString,
+                _registered_method=True)
+        self.ImportUsers = channel.unary_unary(
+                '/interbank.v1.AdminService/ImportUsers',
+                request_serializer=interbank_dot_v1_dot_admin__pb2.ImportUsersRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_admin__pb2.ImportUsersResponse.FromString,
+                _registered_method=True)
         self.ListUserMandates = channel.unary_unary(
                 '/interbank.v1.AdminService/ListUserMandates',
                 request_serializer=interbank_dot_v1_dot_admin__pb2.ListUserMandatesRequest.SerializeToString,
@@ -288,6 +298,29 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PreviewUserImport(self, request, context):
+        """Says what `ImportUsers` would do with each of up to 10,000 members, and changes nothing.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ImportUsers(self, request, context):
+        """Adds up to 10,000 customers, in a request of at most 1 MiB, and mails an invitation to each who qualifies. An
+        existing member only receives the part of her contact that she lacks, so a repeat does only what is left. A
+        member with an error does not stop the others, so call `PreviewUserImport` first. The accounts are opened in
+        the background. A console never receives a link.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: a field is invalid, so nothing was changed.
+        - `FAILED_PRECONDITION`: nothing was changed, because a console's list has an error, or because the change is
+        waiting for a second operator (see `ProposalService`).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListUserMandates(self, request, context):
         """Returns a page of the mandates that a user has granted or received, newest first. The call fails with
         `NOT_FOUND` if the user does not exist.
@@ -373,6 +406,16 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.OffboardUsers,
                     request_deserializer=interbank_dot_v1_dot_admin__pb2.OffboardUsersRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_admin__pb2.OffboardUsersResponse.SerializeToString,
+            ),
+            'PreviewUserImport': grpc.unary_unary_rpc_method_handler(
+                    servicer.PreviewUserImport,
+                    request_deserializer=interbank_dot_v1_dot_admin__pb2.PreviewUserImportRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_admin__pb2.PreviewUserImportResponse.SerializeToString,
+            ),
+            'ImportUsers': grpc.unary_unary_rpc_method_handler(
+                    servicer.ImportUsers,
+                    request_deserializer=interbank_dot_v1_dot_admin__pb2.ImportUsersRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_admin__pb2.ImportUsersResponse.SerializeToString,
             ),
             'ListUserMandates': grpc.unary_unary_rpc_method_handler(
                     servicer.ListUserMandates,
@@ -683,6 +726,60 @@ class AdminService(object):
             '/interbank.v1.AdminService/OffboardUsers',
             interbank_dot_v1_dot_admin__pb2.OffboardUsersRequest.SerializeToString,
             interbank_dot_v1_dot_admin__pb2.OffboardUsersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PreviewUserImport(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.AdminService/PreviewUserImport',
+            interbank_dot_v1_dot_admin__pb2.PreviewUserImportRequest.SerializeToString,
+            interbank_dot_v1_dot_admin__pb2.PreviewUserImportResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ImportUsers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.AdminService/ImportUsers',
+            interbank_dot_v1_dot_admin__pb2.ImportUsersRequest.SerializeToString,
+            interbank_dot_v1_dot_admin__pb2.ImportUsersResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -185,6 +185,38 @@ _AdminServiceOffboardUsersType = typing_extensions.TypeVar(
     ],
 )
 
+_AdminServicePreviewUserImportType = typing_extensions.TypeVar(
+    '_AdminServicePreviewUserImportType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.PreviewUserImportRequest,
+        interbank.v1.admin_pb2.PreviewUserImportResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.PreviewUserImportRequest,
+        interbank.v1.admin_pb2.PreviewUserImportResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.PreviewUserImportRequest,
+        interbank.v1.admin_pb2.PreviewUserImportResponse,
+    ],
+)
+
+_AdminServiceImportUsersType = typing_extensions.TypeVar(
+    '_AdminServiceImportUsersType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.ImportUsersRequest,
+        interbank.v1.admin_pb2.ImportUsersResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.ImportUsersRequest,
+        interbank.v1.admin_pb2.ImportUsersResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.ImportUsersRequest,
+        interbank.v1.admin_pb2.ImportUsersResponse,
+    ],
+)
+
 _AdminServiceListUserMandatesType = typing_extensions.TypeVar(
     '_AdminServiceListUserMandatesType',
     grpc.UnaryUnaryMultiCallable[
@@ -249,7 +281,7 @@ _AdminServiceMatchUsersType = typing_extensions.TypeVar(
     ],
 )
 
-class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminServiceApplyBanksType, _AdminServiceRetireBankType, _AdminServiceCheckProviderType, _AdminServiceAddUserType, _AdminServiceChangeUserType, _AdminServiceSecureUserType, _AdminServiceOffboardUserType, _AdminServicePreviewOffboardingType, _AdminServiceOffboardUsersType, _AdminServiceListUserMandatesType, _AdminServiceRevokeUserMandateType, _AdminServiceListUsersType, _AdminServiceMatchUsersType]):
+class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminServiceApplyBanksType, _AdminServiceRetireBankType, _AdminServiceCheckProviderType, _AdminServiceAddUserType, _AdminServiceChangeUserType, _AdminServiceSecureUserType, _AdminServiceOffboardUserType, _AdminServicePreviewOffboardingType, _AdminServiceOffboardUsersType, _AdminServicePreviewUserImportType, _AdminServiceImportUsersType, _AdminServiceListUserMandatesType, _AdminServiceRevokeUserMandateType, _AdminServiceListUsersType, _AdminServiceMatchUsersType]):
     """Lets operators apply the cluster's configuration and manage individual users. The gateway serves it.
 
     When a call returns, its change is durable and in effect on all replicas. The change and the person who made it
@@ -313,6 +345,14 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
             interbank.v1.admin_pb2.OffboardUsersResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.PreviewUserImportRequest,
+            interbank.v1.admin_pb2.PreviewUserImportResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.ImportUsersRequest,
+            interbank.v1.admin_pb2.ImportUsersResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
             interbank.v1.admin_pb2.ListUserMandatesRequest,
             interbank.v1.admin_pb2.ListUserMandatesResponse,
         ],
@@ -371,6 +411,14 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.admin_pb2.OffboardUsersRequest,
             interbank.v1.admin_pb2.OffboardUsersResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.PreviewUserImportRequest,
+            interbank.v1.admin_pb2.PreviewUserImportResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.admin_pb2.ImportUsersRequest,
+            interbank.v1.admin_pb2.ImportUsersResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.admin_pb2.ListUserMandatesRequest,
@@ -502,6 +550,22 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
     - `UNAVAILABLE`: a bank is unavailable. Repeat the request, which skips what has been done.
     """
 
+    PreviewUserImport: _AdminServicePreviewUserImportType
+    """Says what `ImportUsers` would do with each of up to 10,000 members, and changes nothing."""
+
+    ImportUsers: _AdminServiceImportUsersType
+    """Adds up to 10,000 customers, in a request of at most 1 MiB, and mails an invitation to each who qualifies. An
+    existing member only receives the part of her contact that she lacks, so a repeat does only what is left. A
+    member with an error does not stop the others, so call `PreviewUserImport` first. The accounts are opened in
+    the background. A console never receives a link.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a field is invalid, so nothing was changed.
+    - `FAILED_PRECONDITION`: nothing was changed, because a console's list has an error, or because the change is
+      waiting for a second operator (see `ProposalService`).
+    """
+
     ListUserMandates: _AdminServiceListUserMandatesType
     """Returns a page of the mandates that a user has granted or received, newest first. The call fails with
     `NOT_FOUND` if the user does not exist.
@@ -563,6 +627,14 @@ AdminServiceAsyncStub: typing_extensions.TypeAlias = AdminServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.admin_pb2.OffboardUsersRequest,
         interbank.v1.admin_pb2.OffboardUsersResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.PreviewUserImportRequest,
+        interbank.v1.admin_pb2.PreviewUserImportResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.admin_pb2.ImportUsersRequest,
+        interbank.v1.admin_pb2.ImportUsersResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.admin_pb2.ListUserMandatesRequest,
@@ -763,6 +835,32 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
         - `FAILED_PRECONDITION`: nothing was changed, because the list names staff, a stall, a cashier or an unknown
           user, or because the change is waiting for a second operator (see `ProposalService`).
         - `UNAVAILABLE`: a bank is unavailable. Repeat the request, which skips what has been done.
+        """
+
+    @abc.abstractmethod
+    def PreviewUserImport(
+        self,
+        request: interbank.v1.admin_pb2.PreviewUserImportRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.admin_pb2.PreviewUserImportResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.PreviewUserImportResponse]]:
+        """Says what `ImportUsers` would do with each of up to 10,000 members, and changes nothing."""
+
+    @abc.abstractmethod
+    def ImportUsers(
+        self,
+        request: interbank.v1.admin_pb2.ImportUsersRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.admin_pb2.ImportUsersResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.ImportUsersResponse]]:
+        """Adds up to 10,000 customers, in a request of at most 1 MiB, and mails an invitation to each who qualifies. An
+        existing member only receives the part of her contact that she lacks, so a repeat does only what is left. A
+        member with an error does not stop the others, so call `PreviewUserImport` first. The accounts are opened in
+        the background. A console never receives a link.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: a field is invalid, so nothing was changed.
+        - `FAILED_PRECONDITION`: nothing was changed, because a console's list has an error, or because the change is
+          waiting for a second operator (see `ProposalService`).
         """
 
     @abc.abstractmethod

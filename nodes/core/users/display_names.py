@@ -12,6 +12,8 @@ from nodes.core.models import Record
 from nodes.core.users.merchants import MerchantNames, validate_merchant_name
 from nodes.core.users.registry import RegistryError, User
 
+CONTACT_SEPARATOR = ", "
+"""Joins the email address and the member number of an imported member."""
 _CONTACT_MAX = 200
 _PUNCTUATION = " .-'\u2019\u00b7\u30fb\u200c\u200d"
 _RELATION = re.compile(r"(?<= )[a-z]/[a-z]\.?(?= )", re.IGNORECASE)

@@ -79,6 +79,11 @@ def _fingerprint(request: KeyedRequest) -> Fingerprint:
     # As with a transaction, a different person may repeat an operator's request.
     fields = MessageToDict(request, preserving_proto_field_name=True)
     fields |= {"name": fold_user(request.name), "actor": "", "operator_password": ""}
-    key, content = request.idempotency_key.encode(), json.encode([request.DESCRIPTOR.name, fields], order="sorted")
-    digests = sha256(key).hexdigest()[:32], hmac.new(key, content, sha256).hexdigest()[:32]
-    return Fingerprint(*digests, task=_task_of(request))
+    content = json.encode([request.DESCRIPTOR.name, fields], order="sorted")
+    return replace(fingerprint_of(request.idempotency_key, content), task=_task_of(request))
+
+
+def fingerprint_of(key: str, content: bytes) -> Fingerprint:
+    """Return the fingerprint of a request that has an idempotency key and the given content."""
+    secret = key.encode()
+    return Fingerprint(sha256(secret).hexdigest()[:32], hmac.new(secret, content, sha256).hexdigest()[:32])

@@ -57,6 +57,7 @@ PAGES = (
     "/top-ups",
     "/top-ups/{}",
     "/users",
+    "/users/_import/file",
     "/users/_leave/list",
     "/users/_new/merchant",
     "/users/{}",

@@ -11,7 +11,7 @@ from nodes.web.customers.app import CUSTOMER_SCREENS, Screens, create_app
 from nodes.web.options import ConsoleOptions
 from nodes.web.staff.cluster import chaos, in_doubt, overview
 from nodes.web.staff.demo_load import DemoLoad
-from nodes.web.staff.members import payout_iban, user_tasks, users
+from nodes.web.staff.members import member_import, payout_iban, user_tasks, users
 from nodes.web.staff.money import (
     accounts,
     drawers,
@@ -37,6 +37,7 @@ _STAFF_SCREENS = Screens(
             drawers,
             users,
             top_ups,
+            member_import,
             user_tasks,
             payout_iban,
             settlement,

@@ -87,6 +87,9 @@ OPERATOR_CHANGES = {
     "AdminService/AddUser": [
         {"name": "mallory", "role": role, "invite": True, **_WHY} for role in (Role.CUSTOMER, Role.OPERATOR)
     ],
+    "AdminService/ImportUsers": [
+        {"members": [{"name": "mole", "bank": "HDFC", "opening_minor": 1}], "reason": "why"}
+    ],
     "AdminService/OffboardUsers": [{"leavers": [{"name": "bob"}], "reason": "why", "idempotency_key": "all"}],
     "AdminService/OffboardUser": [{"name": "bob", "reason": "why", "idempotency_key": "leave"}],
     "AdminService/ChangeUser": [

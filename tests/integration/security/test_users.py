@@ -23,6 +23,8 @@ REQUESTS = {
     "ListUsers": pb.ListUsersRequest(),
     "SecureUser": pb.SecureUserRequest(name="bob", **WHY),
     "OffboardUser": pb.OffboardUserRequest(name="bob", idempotency_key="1", **WHY),
+    "ImportUsers": pb.ImportUsersRequest(members=[{"name": "mole", "bank": "HDFC"}], **WHY),
+    "PreviewUserImport": pb.PreviewUserImportRequest(members=[{"name": "mole", "bank": "HDFC"}]),
     "OffboardUsers": pb.OffboardUsersRequest(leavers=[{"name": "bob"}], idempotency_key="2", **WHY),
     "PreviewOffboarding": pb.PreviewOffboardingRequest(leavers=[{"name": "bob"}]),
     "ListUserMandates": pb.ListUserMandatesRequest(user="bob"),
@@ -30,7 +32,7 @@ REQUESTS = {
 }
 ALLOWED = {
     ("console", "dave"): REQUESTS.keys() - {"ApplyUsers", "ApplyBanks", "RetireBank", "CheckProvider"},
-    ("console", "eve"): {"ListUsers", "ListUserMandates", "PreviewOffboarding"},
+    ("console", "eve"): {"ListUsers", "ListUserMandates", "PreviewOffboarding", "PreviewUserImport"},
 }
 
 

@@ -64,7 +64,7 @@ from nodes.gateway.services.member_banks.retirement import Retirement
 from nodes.gateway.services.payments.request_codec import parse_mandate_id
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
 from nodes.gateway.services.proposals.action import after_first_commit, current_approval, runs
-from nodes.gateway.services.users import actions, claims, codec, leavers
+from nodes.gateway.services.users import actions, claims, codec, import_action, importing, leavers
 from nodes.gateway.services.users.codec import USERS_PAGE
 from nodes.gateway.services.users.offboarding import Offboarder
 from nodes.gateway.services.users.task_progress import (
@@ -708,6 +708,22 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                     raise error
         return response
 
+    async def PreviewUserImport(
+        self, request: pb.PreviewUserImportRequest, context: Context
+    ) -> pb.PreviewUserImportResponse:
+        """Return what an import would do with each member."""
+        importer = importing.Importer(request, current_caller(), self._engine, self._access)
+        return pb.PreviewUserImportResponse(verdicts=await importer.preview())
+
+    @runs(import_action.IMPORT_USERS)
+    async def ImportUsers(self, request: pb.ImportUsersRequest, context: Context) -> pb.ImportUsersResponse:
+        """Add many members, and return what has happened to each."""
+        caller, why = current_caller(), _parse_why(request)
+        importer = importing.Importer(request, caller, self._engine, self._access)
+        if caller.principal and not caller.approver:  # `describe` has checked a proposal.
+            await importer.require_valid()
+        return pb.ImportUsersResponse(verdicts=await importer.run(why))
+
     async def ListUserMandates(
         self, request: pb.ListUserMandatesRequest, context: Context
     ) -> pb.ListUserMandatesResponse:
@@ -849,7 +865,7 @@ async def _find_creditors(state: GatewayState) -> Callable[[User], bool]:
     return lambda user: user.name in names or bool(claims.list_unrecorded(user))
 
 
-def _parse_why(request: KeyedRequest | pb.OffboardUsersRequest) -> tuple[str, str]:
+def _parse_why(request: KeyedRequest | pb.OffboardUsersRequest | pb.ImportUsersRequest) -> tuple[str, str]:
     """Return the actor and the reason."""
     return parse_actor(actor_of(current_caller(), request.actor)), parse_reason(request.reason)
 

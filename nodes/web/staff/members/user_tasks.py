@@ -97,7 +97,7 @@ async def add_merchant(
         added = await session.call(console, lambda gateway: gateway.admin.AddUser, addition, deadlines.slow_call_s)
         return receipt(request, "user_tasks_receipt.html.j2", done="Added", user=added.user, report=added)
 
-    return await _answer(request, add(), order.name)
+    return await answer_task(request, add(), order.name)
 
 
 @router.get("/{name}/lost-phone")
@@ -132,7 +132,7 @@ async def replace_login(
         done = "Replaced the login of"
         return receipt(request, "user_tasks_receipt.html.j2", done=done, user=report.user, report=report)
 
-    return await _answer(request, secure(), name)
+    return await answer_task(request, secure(), name)
 
 
 @router.get("/{name}/leave")
@@ -169,7 +169,7 @@ async def offboard(
         left = await session.call(console, lambda gateway: gateway.admin.OffboardUser, departure, timeout_s)
         return load_page(f"/users/{left.user.name}")
 
-    return await _answer(request, leave(), name)
+    return await answer_task(request, leave(), name)
 
 
 @router.get("/_leave/list", dependencies=[requires_role_for("AdminService/PreviewOffboarding")])
@@ -220,7 +220,7 @@ async def offboard_leavers(
         count = len(leavers) - len(report.left_out)
         return receipt(request, "user_tasks_left.html.j2", count=count, left_out=report.left_out)
 
-    return await _answer(request, leave(), "")
+    return await answer_task(request, leave(), "")
 
 
 async def _require_user(console: Console, session: Session, name: str) -> pb.User:
@@ -229,7 +229,7 @@ async def _require_user(console: Console, session: Session, name: str) -> pb.Use
     return user
 
 
-async def _answer(request: Request, submission: Awaitable[Response], name: str) -> Response:
+async def answer_task(request: Request, submission: Awaitable[Response], name: str) -> Response:
     """Return the response to a submitted form. If the gateway reports an error, the form stays and shows it."""
     try:
         return await submission

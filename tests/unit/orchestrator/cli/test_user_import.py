@@ -6,15 +6,16 @@ import json
 import stat
 from contextlib import nullcontext
 from itertools import count
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from click.testing import CliRunner
 
 from interbank import errors
-from interbank.v1 import account_pb2, admin_pb2
+from interbank.v1 import admin_pb2, bank_pb2
 from nodes.common.lock import LockHeld, file_lock
 from nodes.core.users import activation
+from nodes.gateway.services.users import importing
 from nodes.rpc.errors import FailedPrecondition
 from nodes.storage import database_at
 from orchestrator.admin import client as admin_client
@@ -47,25 +48,36 @@ class Operator:
             ) from None
 
     def add_user(self, request):
-        response = self.call("AddUser", request)
-        self.after_add()
-        return response
+        return self.call("AddUser", request)
 
     def change_user(self, request):
-        response = self.call("ChangeUser", request)
+        return self.call("ChangeUser", request)
+
+    def preview_user_import(self, request):
+        return self.call("PreviewUserImport", request)
+
+    def import_users(self, request):
+        response = self.call("ImportUsers", request)
         self.after_add()
         return response
 
     def list_users(self, **fields):
         return self.call("ListUsers", admin_pb2.ListUsersRequest(**fields))
 
-    def list_accounts(self, bank):
+    async def ask_banks(self, _, read):
+        """Stand in for HDFC, which has an account without a user, and for ICICI, which has its own ledger."""
         closed = [{"account": account, "status": "ACCOUNT_STATUS_CLOSED"} for account in self.closed]
-        return account_pb2.ListAccountsResponse(accounts=[{"account": f"former@{bank}"}, *closed])
+        for name in "HDFC", "ICICI":
+            bank = AsyncMock()
+            bank.name, bank.get_balances.return_value.has_own_ledger = name, name == "ICICI"
+            accounts = [{"account": f"former@{name}"}, *closed]
+            bank.list_balances.return_value = bank_pb2.ListBalancesResponse(balances=accounts)
+            await read(bank)
 
     async def run(self, text=MEMBERS, *options):
         (self.folder / "members.csv").write_bytes(text.encode())
-        arguments = ["import", self.folder / "members.csv", "--links", self.links, "-o", "json", "--by", "priya"]
+        arguments = ["import", self.folder / "members.csv", "-o", "json", "--by", "priya"]
+        arguments += ["--links", self.links] if self.links else []
         arguments += ["-f", self.folder / "cluster.yaml", *options]
         arguments += [f"--ignore-column={name}" for name in self.ignored]
         return await asyncio.to_thread(CliRunner().invoke, user, [*map(str, arguments)])
@@ -103,7 +115,7 @@ async def operator(tmp_path, monkeypatch):
     for module in admin_client, users:
         monkeypatch.setattr(module, "connect_gateway", lambda _: nullcontext(operator))
     monkeypatch.setattr(users, "is_running", lambda _: True)
-    monkeypatch.setattr(user_import, "query_banks", lambda *_: ({"HDFC": False, "ICICI": True}, {}))
+    monkeypatch.setattr(importing, "fan_out", operator.ask_banks)
     yield operator
     await gateway.close()
     await gateway.store.close()
@@ -162,7 +174,7 @@ async def test_a_file_from_excel_gives_a_private_links_file_without_formulas(ope
 
 async def test_an_interrupted_import_keeps_the_written_links_and_replaces_the_lost_ones(operator):
     text = "name,bank\n" + "".join(f"m{number},HDFC\n" for number in range(104))
-    await operator.interrupt(text, after=103)
+    await operator.interrupt(text, after=2)
     written, before = operator.rows(), await operator.gateway.users()
     await operator.interrupt(text, after=1)
     reset = await operator.gateway.change("m101", password_hash=cached_hash("chosen meanwhile"))
@@ -207,11 +219,26 @@ async def test_a_renewal_replaces_only_the_expired_links_of_members_without_a_cr
     assert [*rows] == ([*written] if keeps_file else late)
 
 
-async def test_a_name_that_is_taken_during_the_import_gets_no_link_and_fails_the_command(operator):
+async def test_a_name_that_is_taken_during_the_import_gets_no_link_and_fails_the_command(operator, monkeypatch):
+    monkeypatch.setattr(user_import, "_CALL_MIN", 1)
     rival = admin_pb2.AddUserRequest(name="grace", role="ROLE_OPERATOR", invite=True, actor="dave", reason="new")
-    operator.after_add = lambda: operator.call("AddUser", rival)
+    rival.idempotency_key, operator.after_add = "once", lambda: operator.call("AddUser", rival)
     result = await operator.run()
     assert ("line 3:" in str(result.exception), [*operator.rows()]) == (True, ["frank"])
+
+
+async def test_with_mail_only_the_members_without_an_address_need_a_links_file(operator):
+    operator.gateway.registry.has_mail, operator.ignored = True, []
+    links, operator.links, text = operator.links, None, "name,bank,email,language\nm1,HDFC,a@x.org,de\n"
+    assert "--links" in str((await operator.run(text + "m2,HDFC,,\n")).exception)
+    assert "line 3" in str((await operator.run(text + "m2,HDFC,b@x.org,Deutsch\n")).exception)
+    assert [*await operator.gateway.users()] == ["alice"]
+    assert json.loads((await operator.run(text)).stdout)["mailed"] == ["m1"]
+    operator.links = links
+    report = json.loads((await operator.run(text + "m2,HDFC,,\nm3,HDFC,c@x.org,\n", "--renew")).stdout)
+    assert (report["skipped"], report["mailed"], [*operator.rows()]) == (["m1"], ["m3"], ["m2"])
+    first = (await operator.gateway.users())["m1"]
+    assert (first.language, first.mail_state) == ("de", admin_pb2.MAIL_STATE_QUEUED)
 
 
 async def test_a_links_file_that_is_foreign_or_in_use_is_left_alone(operator):

@@ -1,0 +1,62 @@
+"""The operator's action that imports a list of members (`nodes.gateway.services.users.importing`)."""
+
+from collections.abc import Sequence
+from functools import partial
+
+from interbank.v1 import admin_pb2 as pb
+from interbank.v1.proposal_pb2 import STEP_STATE_DONE, STEP_STATE_LEFT, ProposalStep
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import parse_reason
+from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, reauthenticate, warn
+from nodes.gateway.services.users.importing import PAGE, Importer
+from nodes.presentation.users import describe_imported, summarize_import
+from nodes.rpc.errors import FailedPrecondition
+from nodes.storage.copy import pages
+
+
+async def _describe(request: pb.ImportUsersRequest, scope: Scope) -> Description:
+    verdicts = await Importer(request, scope.call.authenticated_caller, scope.engine, scope.access).require_valid()
+    for member, verdict in zip(request.members, verdicts, strict=True):
+        member.proposed.CopyFrom(verdict)
+    summary = summarize_import(request.members, verdicts, scope.access.currency)
+    if not summary.has_effect:
+        raise FailedPrecondition("all members in this file already exist, so there is nothing to import")
+    details = [*summary.details, ("Reason", parse_reason(request.reason)), *warn(*summary.warnings)]
+    return Description(summary.title, details)
+
+
+async def _list_steps(request: pb.ImportUsersRequest, engine: PaymentEngine, _: int) -> list[ProposalStep]:
+    async def read(page: Sequence[pb.ImportedMember], state: GatewayState) -> list[ProposalStep]:
+        names, steps = [member.name for member in page], []
+        users, rows = (
+            await state.store.registry.load_users(names),
+            await state.store.registry.load_display_rows(names),
+        )
+        for member in page:
+            steps.append(step := describe_imported(member, member.proposed))
+            if member.proposed.gets_contact or member.proposed.outcome == pb.IMPORT_OUTCOME_ADDED:
+                contact = rows[member.name].contact if member.name in rows else ""
+                is_done = member.name in users and contact == member.contact
+                step.state = STEP_STATE_DONE if is_done else STEP_STATE_LEFT
+        return steps
+
+    return [step for page in pages(request.members, PAGE) for step in await engine.query(partial(read, page))]
+
+
+def _judge(response: pb.ImportUsersResponse) -> Outcome:
+    if refused := sum(bool(verdict.error) for verdict in response.verdicts):
+        return DONE[0], f"{refused:,} of the rows no longer applied, and were left out: preview the file again"
+    return DONE
+
+
+IMPORT_USERS = Action(
+    pb.ImportUsersRequest,
+    subject=lambda _: "a list of new members",
+    describe=_describe,
+    effect=lambda request: frozenset(member.name for member in request.members),
+    outdates_proposals=lambda _: False,
+    admit=lambda request, scope: reauthenticate(request, scope, is_needed=True),
+    judge=_judge,
+    list_steps=_list_steps,
+)

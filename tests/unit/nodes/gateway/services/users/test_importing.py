@@ -1,0 +1,118 @@
+"""An import at the console does only what its approver has seen, does it once, and gives no operator a link."""
+
+import pytest
+
+from interbank.v1 import admin_pb2
+from interbank.v1 import proposal_pb2 as pb
+from nodes.gateway.services.users import importing
+from nodes.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Unavailable
+from tests.support.gateway.desk import AS_DAVE
+from tests.support.gateway.desk import desk as desk
+
+ANN = {"name": "ann", "bank": "HDFC", "opening_minor": 700, "display_name": "Ann Quill", "contact": "ann@x.org"}
+BEN = {"name": "ben", "bank": "HDFC", "opening_minor": 500}
+BOB = {"name": "bob", "bank": "HDFC", "contact": "quill@x.org"}
+
+
+@pytest.fixture(autouse=True)
+def _mail_and_no_banks(desk, monkeypatch):
+    desk.gateway.registry.has_mail = True
+    monkeypatch.setattr(desk.gateway.engine.banks, "sorted_connections", list)
+
+
+async def accept(desk, proposal):
+    return (await desk.call(desk.olga, "AcceptProposal", id=proposal.id)).proposal
+
+
+async def steps_of(desk, proposal):
+    return (await desk.call(desk.olga, "GetProposal", id=proposal.id)).proposal.steps
+
+
+def warnings_of(proposal):
+    return [detail.text for detail in proposal.details if detail.is_warning]
+
+
+async def test_the_approver_sees_the_new_money_and_each_member_and_the_audit_log_no_personal_data(desk):
+    await desk.gateway.add("cy", accounts=[{"bank": "HDFC", "opening_minor": 9}])
+    members = [ANN, BEN, BOB, {"name": "cy", "bank": "HDFC", "opening_minor": 9}]
+    proposal = await desk.propose("ImportUsers", members=members, **AS_DAVE)
+    ann, _, bob, _ = await steps_of(desk, proposal)
+    assert (ann.name, ann.note, ann.amount_minor, bob.note) == ("Ann Quill", "ann@x.org", 700, "quill@x.org")
+    [warning] = warnings_of(proposal)
+    assert ("12.00" in proposal.title, "bob" in warning, "ann" in await desk.gateway.users()) == (
+        True,
+        True,
+        False,
+    )
+    assert (await accept(desk, proposal)).state == pb.PROPOSAL_STATE_DONE
+    assert [step.state for step in await steps_of(desk, proposal)][:3] == [pb.STEP_STATE_DONE] * 3
+    users = await desk.gateway.users()
+    assert (users["ann"].mail_state, users["bob"].contact) == (admin_pb2.MAIL_STATE_QUEUED, "quill@x.org")
+    assert "quill" not in str(desk.gateway.audit.mock_calls).lower()
+
+
+@pytest.mark.parametrize("contact", ["Ann@x.org, 7", "ann+2@x.org", "quill@x.org"])
+async def test_the_approver_is_warned_of_an_address_that_another_row_or_user_has(desk, contact):
+    await desk.gateway.change("bob", contact="quill@x.org")
+    [warning] = warnings_of(
+        await desk.propose("ImportUsers", members=[ANN, BEN | {"contact": contact}], **AS_DAVE)
+    )
+    assert "ben" in warning
+
+
+async def test_a_member_who_was_added_after_the_proposal_gets_no_address_from_it(desk):
+    proposal = await desk.propose(
+        "ImportUsers", members=[ANN | {"proposed": {"gets_contact": True}}, BEN], **AS_DAVE
+    )
+    await desk.gateway.add("ann", accounts=[{"bank": "HDFC", "opening_minor": 700}])
+    assert (await accept(desk, proposal)).explanation
+    users = await desk.gateway.users()
+    assert (users["ann"].contact, "ben" in users) == ("", True)
+
+
+@pytest.mark.parametrize("second_approver", [True, False])
+async def test_a_console_can_change_no_staff_and_ask_for_no_link(desk, second_approver):
+    await desk.require(second_approver=second_approver)
+    await desk.gateway.change("olga", accounts=[{"bank": "HDFC"}])
+    desk.olga = await desk.log_in("olga")
+    for error, fields in (
+        (FailedPrecondition, {"members": [ANN, BOB | {"name": "olga"}]}),
+        (InvalidArgument, {"members": [BEN | {"link_key": "mine"}]}),
+        (InvalidArgument, {"members": [BEN], "renew": True}),
+        (PermissionDenied, {"members": [BEN], "operator_password": "wrong"}),
+    ):
+        with pytest.raises(error):
+            await desk.call(desk.dave, "ImportUsers", **AS_DAVE | fields)
+    assert (await desk.states(), {"ann", "ben"} & {*await desk.gateway.users()}) == ([], set())
+
+
+async def test_a_member_who_cannot_be_mailed_has_no_link_until_the_administrator_renews(desk):
+    await desk.require(second_approver=False)
+    verdicts = (await desk.call(desk.dave, "ImportUsers", members=[ANN, BEN], **AS_DAVE)).verdicts
+    assert not any(verdict.HasField("link") for verdict in verdicts)
+    assert not (await desk.gateway.users())["ben"].HasField("link_expires_at")
+    members = [ANN | {"link_key": "a"}, BEN | {"link_key": "b"}]
+    request = admin_pb2.ImportUsersRequest(members=members, renew=True, actor="priya", reason="why")
+    assert [bool(it.link.token) for it in (await desk.gateway.call("ImportUsers", request)).verdicts] == [
+        False,
+        True,
+    ]
+
+
+async def test_an_interrupted_import_is_finished_without_changing_anybody_twice(desk, monkeypatch):
+    async def fail_for_ben(self, page, *arguments):
+        if page[0].name == "ben":
+            raise Unavailable("the gateway is busy")
+        return await commit(self, page, *arguments)
+
+    proposal, commit = await desk.propose("ImportUsers", members=[ANN, BEN], **AS_DAVE), importing.Importer._commit
+    with monkeypatch.context() as patch:
+        patch.setattr(importing, "PAGE", 1)
+        patch.setattr(importing.Importer, "_commit", fail_for_ben)
+        assert (await accept(desk, proposal)).can_finish
+    assert [step.state for step in await steps_of(desk, proposal)] == [pb.STEP_STATE_DONE, pb.STEP_STATE_LEFT]
+    before = await desk.gateway.users()
+    await desk.restart()
+    assert (await accept(desk, proposal)).state == pb.PROPOSAL_STATE_DONE
+    after = await desk.gateway.users()
+    assert (after["ann"].changed_at, after["ben"].accounts[0].opening_minor) == (before["ann"].changed_at, 500)
