@@ -58,11 +58,6 @@ class _Departure(_Order):
     holder: str = ""
 
 
-class _Departures(_Order):
-    leavers: str = ""
-    """The members whom the preview has shown, as an `OffboardUsersRequest` in JSON."""
-
-
 @router.get("/_new/merchant", dependencies=[requires_role_for("AdminService/ListUsers")])
 async def show_addition(request: Request, kind: _Kind = "stall") -> Response:
     """Show the form that adds a stall or a cashier."""
@@ -199,21 +194,21 @@ async def preview_leavers(request: Request, console: CurrentConsole, session: Cu
 
 
 @router.post("/_leave/order", dependencies=[requires_role_for("AdminService/OffboardUsers")])
-async def offboard_leavers(
-    request: Request, console: CurrentConsole, session: CurrentSession, order: Annotated[_Departures, Form()]
-) -> Response:
+async def offboard_leavers(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Let the members of a preview leave, and list those who have been left out."""
+    # As a parameter, the form would be read before the session has raised the limit on the size of the body.
+    form = await request.form()
 
     async def leave() -> Response:
         try:
-            leavers = Parse(order.leavers, pb.OffboardUsersRequest()).leavers
+            leavers = Parse(str(form.get("leavers", "")), pb.OffboardUsersRequest()).leavers
         except ParseError:
             raise InvalidArgument("the form is incomplete: preview the list again") from None
         departures = pb.OffboardUsersRequest(
             leavers=leavers,
-            reason=order.reason,
-            idempotency_key=order.idempotency_key,
-            operator_password=order.operator_password.get_secret_value(),
+            reason=str(form.get("reason", "")),
+            idempotency_key=str(form.get("idempotency_key", "")),
+            operator_password=str(form.get("operator_password", "")),
         )
         timeout_s = deadlines.slow_call_s
         report = await session.call(console, lambda gateway: gateway.admin.OffboardUsers, departures, timeout_s)
