@@ -87,7 +87,7 @@ async def test_a_console_can_change_no_staff_and_ask_for_no_link(desk, second_ap
 
 
 async def test_a_member_who_cannot_be_mailed_has_no_link_until_the_administrator_renews(desk):
-    await desk.require(second_approver=False)
+    desk.gateway.registry.second_approver = False
     verdicts = (await desk.call(desk.dave, "ImportUsers", members=[ANN, BEN], **AS_DAVE)).verdicts
     assert not any(verdict.HasField("link") for verdict in verdicts)
     assert not (await desk.gateway.users())["ben"].HasField("link_expires_at")
