@@ -1,7 +1,8 @@
 """The page on which a member asks for an activation link by mail.
 
-The gateway decides whether to send one, and limits the requests. The answer is the same for every address and name,
-so it reveals nobody's membership. As at the login, the server's check of the Origin header refuses other sites' forms.
+The gateway decides whether to send one, and limits the requests. The answer is the same for every address and
+name, so it reveals nobody's membership. As at the login, the server's check of the Origin header refuses other
+sites' forms.
 """
 
 from typing import Annotated
