@@ -548,7 +548,7 @@ def _erase_later_contact(row: DisplayName, at_us: int, result: StepBack) -> Disp
         return row
     result.note(Repair.CONTACT, row.user)
     # An import may set the contact again, unless somebody erased it on purpose.
-    return replace(row, contact="", contact_set_at_us=0, indexed_address="") if row.contact else row
+    return replace(row, contact="", contact_set_at_us=0, language="", indexed_address="") if row.contact else row
 
 
 def _erase_later_name(row: DisplayName, at_us: int, result: StepBack) -> DisplayName | None:
