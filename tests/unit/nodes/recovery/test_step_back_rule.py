@@ -65,6 +65,8 @@ pytestmark = pytest.mark.slow
 ALLOWS_NOTHING = {"name", "credential_version", "changed_at_us", "changed_by", "set_at_us", "fingerprint"}
 ALLOWS_NOTHING |= {"unpaid_withdrawals"}
 """The fields of `User` that are mere bookkeeping."""
+MAIL_SAFEGUARDS = {"mail_links_off", "mail_reset_at_us"}
+"""These histories have no mail server, so test_restored_access.py checks that these fields survive."""
 
 CEILING_MINOR = 20_000
 AMOUNTS = 10, 100, 1000
@@ -570,7 +572,7 @@ def test_the_histories_change_every_field_of_a_user_that_allows_something(site, 
         for user in campus.users:
             old = before.get(user.name, user)
             changed |= {name for name in User.__struct_fields__ if getattr(old, name) != getattr(user, name)}
-    assert changed | ALLOWS_NOTHING == set(User.__struct_fields__)
+    assert changed | ALLOWS_NOTHING | MAIL_SAFEGUARDS == set(User.__struct_fields__)
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("HISTORIES", "2"))))
