@@ -8,10 +8,13 @@ from msgspec.structs import replace
 from nodes.core.closed_loop.bank_transfers import Disposition, StatementEntry, derive_legacy_records
 from nodes.core.closed_loop.payouts import DestinationSource, Payout, PayoutDestination, PayoutRun, PayoutState
 from nodes.core.closed_loop.real_account import Correction, RealAccount
+from nodes.core.users.display_names import DisplayName
+from nodes.core.users.mail import Mail, MailKind, MailState, new_mail
 from nodes.storage import database_at
 from nodes.storage.copy import copy_gateway
-from nodes.storage.gateway_changes import RowChange
+from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.gateway_tables import TABLES, save_bank_transfers, save_payouts, with_serial, with_types
+from nodes.storage.registry_tables import RegistryWrites
 from nodes.storage.sqlite import migrate
 
 THE_CHAIN = {"decision", "chain_entry", "peer_checkpoint"}
@@ -94,3 +97,31 @@ async def test_payouts_are_found_and_copied_and_leave_no_iban_in_the_recent_comm
             [run],
             [destination],
         )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+async def test_mails_are_found_and_copied_and_leave_no_address_in_the_recent_commits(kind, request, tmp_path):
+    is_postgres = kind == "postgres"
+    location = request.getfixturevalue("postgres").create_database("gateway") if is_postgres else tmp_path / "a.db"
+    invitation = new_mail("bob", MailKind.INVITATION, 1)
+    notice = Mail("id", "bob", MailKind.ADDRESS_NOTICE, 2, 2, address="old@example.org")
+    rows = [DisplayName("bob", "", 0, "New@example.org, 7", 2)]
+    changes = with_serial(
+        GatewayChanges(registry=RegistryWrites(display_names=rows, mails=[invitation, notice])), 1, 1
+    )
+    assert b"example.org" not in changes.rows[0].rows[0].changes
+    async with await database_at(location).open_gateway() as store:
+        await store.commit(changes)
+        [[_, logged]] = await store.tables.read_recent(0, await store.tables.position())
+        assert {*logged.rows} == {invitation, notice}
+        assert await store.tables.mail.due(2, 9) == [notice, invitation]
+        assert await store.registry.find_address("new@EXAMPLE.org", 9) == ["bob"]
+        assert not await store.registry.read_unindexed_rows("", 9)
+        sent = replace(invitation, state=MailState.SENT)
+        await store.commit(GatewayChanges(registry=RegistryWrites(mails=[sent], dropped_mails=[notice.id])))
+        assert (await store.tables.mail.count(MailState.QUEUED), await store.tables.mail.due(2, 9)) == (0, [])
+    with database_at(location).read_gateway() as records:
+        async with await database_at(tmp_path / "copy.db").open_gateway() as store:
+            await copy_gateway(records, store)
+            assert await store.tables.mail.of_users(["bob"]) == [sent]
