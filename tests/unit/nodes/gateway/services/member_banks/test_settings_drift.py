@@ -31,7 +31,7 @@ FORGED = {
         "bypass_proxy": True,
     },
 }
-NOT_SETTINGS = {"name", "banks", "providers", "currency", "dry_run", "actor", "start_id"}
+NOT_SETTINGS = {"name", "banks", "providers", "currency", "dry_run", "actor", "start_id", "trust_addresses"}
 
 
 def declare(**fields):

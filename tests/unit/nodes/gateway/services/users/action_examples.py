@@ -12,6 +12,7 @@ from tests.support.gateway.switch import Switch
 _USER_VARIANTS = {
     "display_name": "Anna Berg",
     "contact": "anna@campus.example",
+    "language": "de",
     "role": Role.AUDITOR,
     "accounts.bank": "HDFC",
     "accounts.opening_minor": 7,
@@ -54,7 +55,7 @@ EXAMPLES = {
         (
             _USER_VARIANTS
             | {"name": "alice", "invite": None, "is_disabled": False}
-            | dict.fromkeys(("end_sessions", "remove_merchant"), True)
+            | dict.fromkeys(("end_sessions", "remove_merchant", "restore_mail_links"), True)
             | {"keep_mandates": True, "remove_passkeys": Refused(True), "paid_minor": 7}
             | dict.fromkeys(("remove_per_payment_limit", "remove_per_day_limit"), True)
         ),
