@@ -154,6 +154,10 @@ def _describe_contact(text: str) -> Detail:
     return PersonalDetail(("Email or member number", text))
 
 
+def _describe_language(text: str) -> Detail:
+    return "Language of mails", codec.parse_language(text) or "The default"
+
+
 def _invitation(request: _Inviting, role: int) -> proposal_pb2.Proposal | None:
     name, invited_role = parse_name(request.name), access_pb2.Role.ValueType(role)
     return proposal_pb2.Proposal(invited_user=name, invited_role=invited_role) if request.invite else None
@@ -187,6 +191,8 @@ async def _describe_new_user(request: pb.AddUserRequest, scope: Scope) -> Descri
     if request.invite:
         login.append(_describe_link(request, address))
     login += _describe_credential(address)
+    if request.language:
+        login.append(_describe_language(request.language))
     common = list(_describe_common_fields(request, None, currency))
     linked = await _describe_linked_accounts(name, request, scope.engine)
     details = [("User", name), ("Role", _ROLES[role]), *login, *linked, *common]
@@ -319,7 +325,7 @@ async def _describe_mail(request: pb.ChangeUserRequest, user: User, scope: Scope
     if is_new or address != registry.mail_address(user, contact):
         details += _describe_credential(address_in(new_contact) if is_new else address)
     if request.HasField("language"):
-        details.append(("Language of mails", codec.parse_language(request.language) or "The default"))
+        details.append(_describe_language(request.language))
     return address, details
 
 
