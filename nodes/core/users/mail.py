@@ -92,6 +92,11 @@ def parse_language(text: str) -> str:
     return text
 
 
+def restore_dots(text: str) -> str:
+    """Remove the zero-width spaces with which our mails keep a user name with dots from becoming a link."""
+    return text.replace("\N{ZERO WIDTH SPACE}.", ".")
+
+
 # -- the rule -------------------------------------------------------------------
 
 

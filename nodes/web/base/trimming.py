@@ -15,6 +15,7 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from nodes.core.users.mail import restore_dots
 from nodes.web.base.targets import PAGES, allowed_target
 
 _PASSWORD_FIELDS = "password", "new_password", "repeated", "operator_password"
@@ -76,8 +77,6 @@ def with_trimmed_fields(app: ASGIApp) -> ASGIApp:
 
 def _trim(encoded: bytes) -> bytes:
     fields = parse_qsl(encoded.decode("latin-1"), keep_blank_values=True)
-    trimmed = [(name, text if name in _PASSWORD_FIELDS else text.strip(_PADDING)) for name, text in fields]
-    # Our mails put a zero-width space before each dot of a user name, which would otherwise become a link.
     return urlencode(
-        [(name, text.replace("\u200b.", ".") if name == "user" else text) for name, text in trimmed]
+        [(name, text if name in _PASSWORD_FIELDS else restore_dots(text.strip(_PADDING))) for name, text in fields]
     ).encode()

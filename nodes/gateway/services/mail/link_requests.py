@@ -1,11 +1,12 @@
 """Queues a mail when somebody asks for a link, without revealing who is a member.
 
-A request is answered before anything is read, so neither the answer nor its timing depends on the member. Three
+A request is answered before anything is read, so neither the answer nor its timing depends on the member. Four
 leaky buckets limit the requests, and none of them is shared with logins:
 
 - A member's bucket is applied silently. It leaks faster than a link expires, so while a stranger keeps it full,
   she always has a link that works.
-- A source's bucket stops one visitor from writing to many members.
+- A source's bucket only bounds the gateway's work. It is generous, because a whole campus may share one address.
+- A text that a source keeps repeating is refused, and costs the source's other requests nothing.
 - While the bucket of all sources is full, only a source that has not asked lately is served.
 """
 
@@ -19,7 +20,7 @@ from interbank.names import fold_user, is_user_name
 from nodes.common.clock import clock
 from nodes.common.scheduling.rate_limits import LeakyBuckets
 from nodes.core.history.records import RECORDS_PAGE
-from nodes.core.users.mail import MailKind, MailState, address_in, new_mail
+from nodes.core.users.mail import MailKind, MailState, address_in, new_mail, restore_dots
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.live import LiveRegistry
@@ -29,8 +30,9 @@ from nodes.storage.registry_tables import RegistryWrites, with_index
 
 PER_MEMBER = 3, 45 * 60.0
 """A limit is the size of a burst, and the seconds after which one more request is allowed."""
-PER_SOURCE = 20, 15.0
-OVERALL = 200, 0.5
+PER_TEXT = 10, 15.0
+PER_SOURCE = 200, 0.05
+OVERALL = 500, 0.02
 _BUCKETS_MAX = 100_000
 _WAITING_MAX = 1000
 _MEMBERS_PER_ADDRESS_MAX = 5
@@ -53,26 +55,29 @@ class LinkRequests:
     ) -> None:
         self._engine = engine
         self._registry = registry
-        self._members, self._sources, self._all = (
-            _Limit(it, monotonic) for it in (PER_MEMBER, PER_SOURCE, OVERALL)
+        self._members, self._texts, self._sources, self._all = (
+            _Limit(it, monotonic) for it in (PER_MEMBER, PER_TEXT, PER_SOURCE, OVERALL)
         )
         self.waiting = asyncio.Queue[tuple[str, str]](_WAITING_MAX)
         """The requests that have been answered, but not carried out."""
 
     def accept(self, address_or_name: str, language: str, source: str) -> None:
-        """Take a request for later. Raises an `RpcError` that does not depend on ``address_or_name``."""
+        """Take a request for later. Raises an `RpcError` that does not depend on who is a member."""
         if not self._registry.has_mail:
             raise FailedPrecondition("this cluster sends no mail: ask the staff for an activation link")
         self._registry.require_open()
+        text = restore_dots(address_or_name).strip()
+        repeat = str(hash((source, text.lower())))  # A long text must not take more memory.
         own_s = self._sources.buckets.add(source, 0) * PER_SOURCE[1]
         wait_s = self._sources.wait_s(source) or (own_s if self._all.wait_s("") else 0) or int(self.waiting.full())
-        if wait_s:
+        if wait_s := max(wait_s, self._texts.wait_s(repeat)):
             message = f"too many links have been requested: try again in {math.ceil(wait_s)} s"
             raise ResourceExhausted(message, retry_after_s=wait_s)
+        self._texts.buckets.add(repeat)
         self._sources.buckets.add(source)
         if not self._all.wait_s(""):  # Otherwise the bucket would stay full long after a flood.
             self._all.buckets.add("")
-        self.waiting.put_nowait((address_or_name.strip(), language))
+        self.waiting.put_nowait((text, language))
 
     async def run(self) -> None:
         """Index the addresses that an earlier release has stored, and then carry out the requests."""

@@ -35,3 +35,8 @@ async def test_no_password_field_of_any_page_is_trimmed():
     pages = "".join(template.read_text() for template in files("nodes.web").glob("**/*.j2"))
     names = set(re.findall(r'<input(?=[^>]*type="password")[^>]* name="(\w+)"', pages))
     assert set(await receive(dict.fromkeys(names, " two words "))) == {" two words "}
+
+
+async def test_a_name_that_was_copied_from_a_mail_works_in_every_field_but_a_password():
+    fields = dict.fromkeys(("user", "address_or_name", "member", "password"), "anna\u200b.s")
+    assert await receive(fields) == ["anna.s", "anna.s", "anna.s", "anna\u200b.s"]

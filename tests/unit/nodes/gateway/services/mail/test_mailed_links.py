@@ -1,6 +1,7 @@
 """Mailed links, at a gateway without a network or a mail server."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
@@ -282,8 +283,8 @@ async def test_a_flood_sends_few_mails_and_leaves_the_member_a_link_that_works(o
 
 
 async def test_a_source_is_limited_whomever_it_names_and_a_flood_stops_no_newcomer(office):
-    for _ in range(PER_SOURCE[0]):
-        office.requests.accept("nobody", "", "one")
+    for number in range(PER_SOURCE[0]):
+        office.requests.accept(f"nobody{number}", "", "one")
     for text in ("nina", "nobody"):
         with pytest.raises(ResourceExhausted):
             office.requests.accept(text, "", "one")
@@ -292,6 +293,22 @@ async def test_a_source_is_limited_whomever_it_names_and_a_flood_stops_no_newcom
     with pytest.raises(ResourceExhausted):
         office.requests.accept("nobody", "", "bot0")
     assert await office.request_link(source="newcomer")
+
+
+@pytest.mark.parametrize(("pattern", "per_second"), [("nobody", 500), ("nobody{}", 15)])
+async def test_a_neighbour_who_repeats_or_varies_his_requests_does_not_use_up_hers(office, pattern, per_second):
+    for second in range(60):
+        office.now_s += 1
+        await office.requests.waiting.join()
+        for number in range(per_second):
+            with suppress(ResourceExhausted):
+                office.requests.accept(pattern.format(second * per_second + number), "", "campus")
+    assert await office.request_link("nina", "campus")
+
+
+async def test_a_name_that_was_copied_from_a_mail_gets_a_link(office):
+    await office.gateway.add("anna.s", contact="anna@example.org")
+    assert await office.request_link("anna\N{ZERO WIDTH SPACE}.s")
 
 
 async def test_the_addresses_of_an_earlier_release_are_found(office):
