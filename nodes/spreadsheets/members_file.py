@@ -10,7 +10,7 @@ from interbank.sanitize import quote
 from interbank.spreadsheets import Header
 from interbank.v1.admin_pb2 import ImportedMember
 from nodes.core.users.display_names import CONTACT_SEPARATOR, parse_contact, parse_display_name
-from nodes.core.users.mail import parse_language
+from nodes.core.users.mail import address_in, parse_language
 from nodes.spreadsheets.csv_files import UnreadableCsv, refuse_split_amount, split_csv
 
 _ACCOUNT_COLUMNS = "name", "bank", "opening_balance"
@@ -36,9 +36,18 @@ class MembersFile(NamedTuple):
 
 
 def read_members(
-    content: bytes, currency: str, encoding: str = "", ignored: Collection[str] = (), advice: str = "remove it"
+    content: bytes,
+    currency: str,
+    encoding: str = "",
+    ignored: Collection[str] = (),
+    advice: str = "remove it",
+    *,
+    has_mail: bool,
 ) -> MembersFile:
-    """Parse a CSV file. ``advice`` says what to do about a column that is neither known nor ``ignored``."""
+    """Parse a CSV file. ``advice`` says what to do about a column that is neither known nor ``ignored``.
+
+    Unless the cluster ``has_mail``, an email address is only a label, and may be any text.
+    """
     try:
         separator, rows = split_csv(content, encoding)
     except UnreadableCsv as error:
@@ -61,7 +70,7 @@ def read_members(
                 bank=fold_bank(values["bank"]),
                 opening_minor=_parse_amount_cell(values.get("opening_balance") or "0", separator, currency),
                 display_name=_parse_name_cell(values.get("display_name", "")),
-                contact=_parse_contact_cells(values),
+                contact=_parse_contact_cells(values, has_mail),
                 language=_parse_language_cell(values.get("language", "")),
             )
         except ValueError as error:
@@ -98,9 +107,15 @@ def _parse_language_cell(cell: str) -> str:
         raise ValueError(f"the language {error}") from None
 
 
-def _parse_contact_cells(values: Mapping[str, str]) -> str:
-    cells = (values.get(column, "").strip() for column in _CONTACT_COLUMNS)
+def _parse_contact_cells(values: Mapping[str, str], has_mail: bool) -> str:
+    email, number = (values.get(column, "").strip() for column in _CONTACT_COLUMNS)
     try:
-        return parse_contact(CONTACT_SEPARATOR.join(filter(None, cells)))
+        contact = parse_contact(CONTACT_SEPARATOR.join(filter(None, (email, number))))
     except ValueError as error:
         raise ValueError(f"the email address and the member number {error}") from None
+    if has_mail and email and not address_in(contact):
+        raise ValueError(
+            f"no link can be mailed to {quote(contact)}: give exactly one email address, such as"
+            " anna@campus.example, or leave the cell empty"
+        )
+    return contact

@@ -84,7 +84,9 @@ class UserImport:
         """Validate both files against the registry, and change nothing. Raises `CommandError` with all errors."""
         advice = f"{IGNORE_ADVICE}, which only copies the column to the links file"
         content = self._source.read_bytes()
-        self._separator, rows, errors = read_members(content, self._config.currency, encoding, ignored, advice)
+        self._separator, rows, errors = read_members(
+            content, self._config.currency, encoding, ignored, advice, has_mail=self._config.mail is not None
+        )
         for title in rows[0].other_cells if rows else ():
             if fold_column_name(title) in map(fold_column_name, _LINK_COLUMNS):
                 errors[1] = f"the links file has its own column {quote(title)}: rename it or remove it"

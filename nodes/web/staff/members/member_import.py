@@ -40,7 +40,7 @@ async def preview_members(request: Request, console: CurrentConsole, session: Cu
     """Show every error in an uploaded file, or else the form that imports it."""
     upload, currency = (await request.form()).get("file"), console.config.currency
     content = await upload.read(4 * _LIST_BYTES_MAX) if isinstance(upload, UploadFile) else b""
-    _, rows, errors = await asyncio.to_thread(read_members, content, currency)
+    _, rows, errors = await asyncio.to_thread(read_members, content, currency, has_mail=console.config.has_mail)
     query, verdicts = pb.PreviewUserImportRequest(members=[row.member for row in rows]), []
     try:
         if query.ByteSize() > _LIST_BYTES_MAX or len(content) == 4 * _LIST_BYTES_MAX:

@@ -17,6 +17,7 @@ from nodes.common.lock import LockHeld, file_lock
 from nodes.core.users import activation
 from nodes.gateway.services.users import importing
 from nodes.rpc.errors import FailedPrecondition
+from nodes.spreadsheets.members_file import read_members
 from nodes.storage import database_at
 from orchestrator.admin import client as admin_client
 from orchestrator.admin.registry import user_import, users
@@ -239,6 +240,13 @@ async def test_with_mail_only_the_members_without_an_address_need_a_links_file(o
     assert (report["skipped"], report["mailed"], [*operator.rows()]) == (["m1"], ["m3"], ["m2"])
     first = (await operator.gateway.users())["m1"]
     assert (first.language, first.mail_state) == ("de", admin_pb2.MAIL_STATE_QUEUED)
+
+
+@pytest.mark.parametrize("email", ["anna@campus", "h.campus.example", "a@x.org b@x.org"])
+def test_a_malformed_address_is_an_error_of_its_line_only_with_mail(email):
+    content = f"name,bank,email,member_number\nm1,HDFC,a@x.org,1\nm2,HDFC,{email},2\nm3,HDFC,,3\n".encode()
+    assert [*read_members(content, "INR", has_mail=True).errors] == [3]
+    assert len(read_members(content, "INR", has_mail=False).rows) == 3
 
 
 async def test_a_links_file_that_is_foreign_or_in_use_is_left_alone(operator):
