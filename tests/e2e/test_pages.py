@@ -307,6 +307,8 @@ def test_every_route_checks_the_session_the_origin_the_csrf_token_and_the_role(c
         for user in CUSTOMER | STAFF:
             if user not in users:
                 assert_refused(send(visit(user), method, path), 403, "permission_denied")
+            elif path == "/account/receive/sale/live":  # Only a merchant has the sale screen that it updates.
+                assert [send(visit(name), method, path).status for name in (user, "shop")] == [403, 200]
             elif method == "GET":
                 assert send(visit(user), method, path).status in (200, 303, 400, 404), (user, path)
         if method == "POST":
