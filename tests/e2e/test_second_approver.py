@@ -174,6 +174,23 @@ def test_a_new_cashier_her_lost_phone_and_her_departure_take_one_proposal_each(c
     expect(dave.locator("#task li", has_text="₹50.00").locator(".badge")).to_have_text("done")
 
 
+def test_a_rejected_replacement_of_a_phone_shows_the_lock_and_how_to_undo_it(cluster, open_page):
+    cluster.run("user", "add", "pia", "--account", "HDFC", "--invite")
+    cluster.run("user", "secure", "pia", "--reason", "why")
+    dave, olga = open_page(cluster, "dave", "/users/pia"), open_page(cluster, "olga")
+    expect(dave.locator("#task a")).to_have_text("Create an activation link…")  # Nothing can be sent to her.
+    dave.goto("/users/pia/lost-phone")
+    dave.locator("[name=operator_password]").fill("dave123")
+    confirm(dave, "why")
+    olga.goto(proposal_link(dave))
+    expect(dave.locator("main")).not_to_contain_text("mailed")
+    button(olga, "Reject").click()
+    expect(olga.locator("#locked-out a")).to_have_attribute("href", "/users/pia")
+    cluster.run("user", "enable", "pia")
+    olga.reload()
+    expect(olga.locator("#locked-out")).to_have_count(0)
+
+
 def test_a_hand_in_is_proposed_and_accepted_on_phones(cluster, open_page):
     phone = {"viewport": {"width": 390, "height": 844}}
     users = json.loads((file := cluster.folder / "users.json").read_text())["users"]

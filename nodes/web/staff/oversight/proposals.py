@@ -20,6 +20,7 @@ from nodes.http_server.problems import to_problem
 from nodes.web.base.pages import load_page, page, receipt
 from nodes.web.base.sessions import CurrentSession, Session
 from nodes.web.base.state import Console, CurrentConsole
+from nodes.web.staff.members.users import find_user
 
 _Id = Annotated[str, Path(pattern="^[0-9a-f]{1,32}$")]
 _Transaction = Annotated[str, Query(pattern="^(txn_[A-Za-z0-9_-]+)?$", max_length=200)]
@@ -105,9 +106,13 @@ async def show_proposal(
             )
             payment = PaymentView.from_proto(traced.traces[0].payment)
     context = {"proposal": proposal, "transaction": transaction, "payment": payment, "waiting_proposals": waiting}
+    # Replacing a lost phone locks the member out before any decision.
+    invited = await find_user(console, session, name) if proposal and (name := proposal.invited_user) else None
     groups = group_steps(proposal.steps, is_ranked=bool(proposal.payout_run_id)) if proposal else []
     status = 200 if proposal else 404
-    return page(request, "proposals_details.html.j2", status, **context, groups=groups, link=_link)
+    return page(
+        request, "proposals_details.html.j2", status, **context, invited=invited, groups=groups, link=_link
+    )
 
 
 @router.post("/{proposal_id}/accept")
