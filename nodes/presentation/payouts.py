@@ -27,7 +27,7 @@ LEFT_OUT_TEXTS = {
     LeftOut.EXCLUDED: "The account was excluded",
     LeftOut.IN_ANOTHER_RUN: "Another run is paying it",
     LeftOut.IN_DOUBT: "An earlier payout is in doubt, and must be resolved first",
-    LeftOut.MAIL_RESET: "The login was replaced through a mailed link, so the payout waits for seven days",
+    LeftOut.MAIL_RESET: "The login was set through a mailed link, so the payout waits for seven days",
     LeftOut.RUN_FULL: "This run is full, so it waits for the next one",
 }
 

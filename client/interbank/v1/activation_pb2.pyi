@@ -153,7 +153,7 @@ class CheckActivationResponse(google.protobuf.message.Message):
     is_reset: builtins.bool
     """True if the user has, or has had, a way to log in, so that using the link may revoke something."""
     holds_payouts: builtins.bool
-    """True if using the link holds the user's payouts for seven days, because it was mailed for an existing account."""
+    """True if using the link holds the user's payouts for seven days, because it was mailed."""
     def __init__(
         self,
         *,

@@ -71,7 +71,7 @@ class _MailStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._Enum
     MAIL_STATE_REJECTED: _MailState.ValueType  # 4
     """The mail server has rejected the user's address."""
     MAIL_STATE_TURNED_OFF: _MailState.ValueType  # 5
-    """`SecureUser` with `invite` has turned mailed links off. `ChangeUserRequest.restore_mail_links` restores them."""
+    """`SecureUser` has turned mailed links off. `ChangeUserRequest.restore_mail_links` restores them."""
 
 class MailState(_MailState, metaclass=_MailStateEnumTypeWrapper):
     """Whether the gateway mails a user's activation links."""
@@ -89,7 +89,7 @@ MAIL_STATE_SENT: MailState.ValueType  # 3
 MAIL_STATE_REJECTED: MailState.ValueType  # 4
 """The mail server has rejected the user's address."""
 MAIL_STATE_TURNED_OFF: MailState.ValueType  # 5
-"""`SecureUser` with `invite` has turned mailed links off. `ChangeUserRequest.restore_mail_links` restores them."""
+"""`SecureUser` has turned mailed links off. `ChangeUserRequest.restore_mail_links` restores them."""
 Global___MailState: typing_extensions.TypeAlias = MailState
 
 class _ApplyMode:
@@ -400,7 +400,7 @@ class User(google.protobuf.message.Message):
 
     @property
     def payouts_held_until(self) -> google.protobuf.timestamp_pb2.Timestamp:
-        """The end of the seven days for which payouts are held after a mailed link has replaced the user's login. It is
+        """The end of the seven days for which payouts are held after the user has used a mailed link. It is
         not set if there is no such hold.
         """
 
@@ -1193,7 +1193,7 @@ class ChangeUserRequest(google.protobuf.message.Message):
     language: builtins.str
     """The new language of the user's mails (see `AddUserRequest`). If it is not set, the language is unchanged."""
     restore_mail_links: builtins.bool
-    """If true, links are mailed to the user again after `SecureUser` with `invite` has turned them off."""
+    """If true, links are mailed to the user again after `SecureUser` has turned them off."""
     @property
     def limits(self) -> Global___UserLimits:
         """The payment limits to set. A limit that is not set here is unchanged. To remove a limit, use
@@ -1704,6 +1704,7 @@ class ImportVerdict(google.protobuf.message.Message):
     IS_MAILED_FIELD_NUMBER: builtins.int
     SHARES_ADDRESS_FIELD_NUMBER: builtins.int
     LINK_FIELD_NUMBER: builtins.int
+    CONTACT_VERSION_FIELD_NUMBER: builtins.int
     outcome: Global___ImportOutcome.ValueType
     """Whether the member is added, skipped, invited again or refused."""
     error: builtins.str
@@ -1714,6 +1715,10 @@ class ImportVerdict(google.protobuf.message.Message):
     """True if the member's invitation is mailed."""
     shares_address: builtins.bool
     """True if the row sets an email address that another row or another user also has. `ImportUsers` omits it."""
+    contact_version: builtins.int
+    """With `gets_contact`, a number that changes with the member's present contact. A proposal sets no contact that
+    has changed since it was made.
+    """
     @property
     def link(self) -> interbank.v1.activation_pb2.ActivationLink:
         """The link that `ImportUsers` has created for a `link_key`."""
@@ -1727,9 +1732,10 @@ class ImportVerdict(google.protobuf.message.Message):
         is_mailed: builtins.bool = ...,
         shares_address: builtins.bool = ...,
         link: interbank.v1.activation_pb2.ActivationLink | None = ...,
+        contact_version: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["link", b"link"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["error", b"error", "gets_contact", b"gets_contact", "is_mailed", b"is_mailed", "link", b"link", "outcome", b"outcome", "shares_address", b"shares_address"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["contact_version", b"contact_version", "error", b"error", "gets_contact", b"gets_contact", "is_mailed", b"is_mailed", "link", b"link", "outcome", b"outcome", "shares_address", b"shares_address"]) -> None: ...
 
 Global___ImportVerdict: typing_extensions.TypeAlias = ImportVerdict
 

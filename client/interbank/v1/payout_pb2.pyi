@@ -183,7 +183,7 @@ class _PayoutLeftOutEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     PAYOUT_LEFT_OUT_IN_DOUBT: _PayoutLeftOut.ValueType  # 12
     """An earlier payout of the account is in doubt."""
     PAYOUT_LEFT_OUT_MAIL_RESET: _PayoutLeftOut.ValueType  # 13
-    """Its owner has entered the IBAN, and a mailed link has replaced her login within the last seven days."""
+    """Its owner has entered the IBAN, and has used a mailed link within the last seven days."""
 
 class PayoutLeftOut(_PayoutLeftOut, metaclass=_PayoutLeftOutEnumTypeWrapper):
     """Why an account is not paid."""
@@ -215,7 +215,7 @@ PAYOUT_LEFT_OUT_RUN_FULL: PayoutLeftOut.ValueType  # 11
 PAYOUT_LEFT_OUT_IN_DOUBT: PayoutLeftOut.ValueType  # 12
 """An earlier payout of the account is in doubt."""
 PAYOUT_LEFT_OUT_MAIL_RESET: PayoutLeftOut.ValueType  # 13
-"""Its owner has entered the IBAN, and a mailed link has replaced her login within the last seven days."""
+"""Its owner has entered the IBAN, and has used a mailed link within the last seven days."""
 Global___PayoutLeftOut: typing_extensions.TypeAlias = PayoutLeftOut
 
 class _PayoutResolution:
@@ -635,7 +635,7 @@ class GetPayoutStatusResponse(google.protobuf.message.Message):
 
     @property
     def held_until(self) -> google.protobuf.timestamp_pb2.Timestamp:
-        """The end of the seven days for which payouts are held after a mailed link has replaced the user's login. It is
+        """The end of the seven days for which payouts are held after the user has used a mailed link. It is
         not set if there is no such hold.
         """
 

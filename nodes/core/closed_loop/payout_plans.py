@@ -72,16 +72,18 @@ def void_earlier_plans(started: PayoutRun, runs: Iterable[PayoutRun]) -> list[Pa
     ]
 
 
+def void_until_us(user: User) -> int:
+    """Return when a user may last have taken her login back from a thief, by being secured or by mail, or 0."""
+    return max(user.secured_at_us, user.mail_reset_at_us)
+
+
 def is_void(destination: PayoutDestination, user: User) -> bool:
     """Return whether a thief may have entered a destination. Securing deletes it, but a recovery can revive it."""
-    return destination.source is DestinationSource.MEMBER and destination.set_at_us <= user.secured_at_us
+    return destination.source is DestinationSource.MEMBER and destination.set_at_us <= void_until_us(user)
 
 
 def is_held(destination: PayoutDestination | None, user: User, now_us: int) -> bool:
-    """Return whether a destination must wait, because somebody who stole the member's mailbox may have entered it.
-
-    That includes one from before the last reset by mail, or a thief would simply reset the login twice.
-    """
+    """Return whether a destination must wait, because a thief of the member's mailbox may have entered it."""
     return bool(destination and destination.source is DestinationSource.MEMBER and held_until_us(user, now_us))
 
 

@@ -18,7 +18,7 @@ from nodes.core.models import Record
 from nodes.core.roles import Role
 from nodes.core.users.activation import LIFETIME_DAYS, decode_token, encode_token
 from nodes.core.users.display_names import DisplayName
-from nodes.core.users.registry import User
+from nodes.core.users.registry import Task, User
 
 PAYOUT_HOLD_DAYS = 7
 _DAY_US = 86_400_000_000
@@ -131,18 +131,17 @@ def expiry_us(invitation: Mail | None, user: User, now_us: int) -> int:
     return sent_at_us + LIFETIMES_US[MailKind.INVITATION]
 
 
-def holds_payouts(user: User, token: str) -> bool:
-    """Return whether using a link holds a user's payouts, as every mailed link but a first invitation does."""
-    kind = mailed_kind(token)
-    return kind is MailKind.LINK or bool(
-        kind and (user.password_digest or user.passkeys or user.set_at_us.get("credential_digest"))
-    )
-
-
 def held_until_us(user: User, now_us: int) -> int:
-    """Return when the hold on a user's payouts ends, or 0 if there is none. It follows a reset by mail."""
+    """Return when the hold on a user's payouts ends, or 0 if there is none. Every mailed link starts one."""
     until_us = user.mail_reset_at_us + PAYOUT_HOLD_DAYS * _DAY_US
     return until_us if user.mail_reset_at_us and now_us < until_us else 0
+
+
+def _is_forgotten(user: User, contact: str) -> bool:
+    """Return whether a user has left and has no contact. A lock is no departure: one operator can set it."""
+    task = user.fingerprint
+    is_offboarded = user.is_disabled and task is not None and task.task is Task.OFFBOARD and not task.is_partial
+    return not contact and (is_offboarded or user.is_removed or user.is_unenrolled)
 
 
 def mails_after_change(users: tuple[User, User], rows: tuple[DisplayName, DisplayName]) -> Iterator[Mail]:
@@ -157,17 +156,18 @@ def mails_after_change(users: tuple[User, User], rows: tuple[DisplayName, Displa
     if new.mail_reset_at_us != old.mail_reset_at_us and (old.password_digest or old.passkeys):
         yield new_mail(new.name, MailKind.RESET_NOTICE, now_us)
     # A locked member is told too, or a lock would hide the change. Only the erasure of a former member is silent.
-    if before and is_moved and (is_ordinary_member(old) or is_ordinary_member(new)) and (after or new.is_enabled):
+    is_member = is_ordinary_member(old) or is_ordinary_member(new)
+    if before and is_moved and is_member and not _is_forgotten(new, rows[1].contact):
         key = f"{mail_id(new.name, MailKind.ADDRESS_NOTICE)} {now_us}"  # A second change must not replace it.
         yield Mail(key, new.name, MailKind.ADDRESS_NOTICE, now_us, now_us, address=before)
 
 
 def is_obsolete(mail: Mail, user: User, before: DisplayName, after: DisplayName) -> bool:
     """Return whether to delete a stored mail after a change to its user, whose row was ``before``."""
-    if not (user.is_enabled or after.contact):  # A former member's data has been erased.
-        return True
     if mail.kind is MailKind.ADDRESS_NOTICE:
-        return False
+        return _is_forgotten(user, after.contact)
+    if not (user.is_enabled or after.contact):
+        return True
     if mail.state is MailState.REJECTED:
         is_used = mail.kind is MailKind.INVITATION and not is_invited_by_mail(user)
         return is_used or address_in(before.contact) != address_in(after.contact)

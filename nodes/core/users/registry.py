@@ -196,9 +196,9 @@ class User(Record, frozen=True):
     Each one that has committed becomes a payout, which alone says whether it is still owed.
     """
     mail_links_off: bool = False
-    """Whether mailed links (`nodes.core.users.mail`) are off, because a lost phone holds the mailbox."""
+    """Whether mailed links (`nodes.core.users.mail`) are off, because the user was secured."""
     mail_reset_at_us: int = 0
-    """When a mailed link last gave access to the user's existing account, or 0. It holds payouts for a while."""
+    """When the user last used a mailed link, or 0. It voids her earlier IBAN, and holds payouts for a while."""
 
     @property
     def enrolled_by(self) -> str:

@@ -13,7 +13,7 @@ from nodes.common.clock import clock
 from nodes.common.scheduling.rate_limits import source_of
 from nodes.core.roles import Role
 from nodes.core.users.activation import RANDOM_BYTES, Activation, claimed_user, needs_code, new_link
-from nodes.core.users.mail import MailKind, holds_payouts, mailed_kind, parse_language
+from nodes.core.users.mail import MailKind, mailed_kind, parse_language
 from nodes.core.users.registry import RegistryError, User, activate
 from nodes.gateway.access import Access
 from nodes.gateway.auth.session_scope import SessionScope
@@ -97,7 +97,7 @@ class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
             has_provider=bool(user.identity),
             display_name=names.get(user.name) or (user.merchant.name if user.merchant else ""),
             is_reset=bool(user.password_digest or user.passkeys or user.identity or user.secured_at_us),
-            holds_payouts=holds_payouts(user, request.token),
+            holds_payouts=bool(mailed_kind(request.token)),
         )
 
     async def Activate(self, request: pb.ActivateRequest, context: Context) -> pb.ActivateResponse:
@@ -131,7 +131,7 @@ class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
         async def commit(state: GatewayState) -> User:
             old = await verify(state)  # Another call may have used or voided the link in the meantime.
             new = activate(old, passkey or password_hash)
-            if holds_payouts(old, request.token):
+            if kind:  # Even a first invitation opens a wallet that may already hold money.
                 new = replace(new, mail_reset_at_us=max(clock.now_us(), old.mail_reset_at_us + 1))
             hashes, registry = {} if passkey else {old.name: password_hash}, self._access.registry
             languages = {old.name: language} if language and await load_contact(old.name, state) else {}

@@ -14,7 +14,7 @@ from interbank.v1 import payment_pb2
 from interbank.v1 import payout_pb2 as pb
 from nodes.common.clock import clock
 from nodes.core.closed_loop.payees import PayeeError, parse_payee
-from nodes.core.closed_loop.payout_plans import is_void
+from nodes.core.closed_loop.payout_plans import is_void, void_until_us
 from nodes.core.closed_loop.payouts import DestinationSource, PayoutDestination, PayoutState, state_of
 from nodes.core.users.mail import held_until_us
 from nodes.core.users.registry import User
@@ -200,7 +200,7 @@ def _is_in_force(old: PayoutDestination | None, wanted: PayoutDestination | None
 
 def _succeed(old: PayoutDestination | None, new: PayoutDestination, user: User) -> PayoutDestination:
     """Return ``new`` as the successor of ``old``. Its time is the later one, even if the clock was set back."""
-    at_us = max(clock.now_us(), user.secured_at_us + 1, old.set_at_us + 1 if old else 0)
+    at_us = max(clock.now_us(), void_until_us(user) + 1, old.set_at_us + 1 if old else 0)
     if old is None:
         return replace(new, set_at_us=at_us)
     # Entering the same IBAN twice must not hide a change. Only the payout of a member's request ends it.

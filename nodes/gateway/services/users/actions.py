@@ -77,7 +77,11 @@ _DEPARTURE = (
     "The accounts are closed, and the login is disabled. This cannot be undone. The next payout run for members"
     " pays the money, and the name is erased 30 days after that."
 )
-_MAIL_OFF = "Turned off until a proposal restores them, because a lost phone may hold the mailbox too."
+_MAIL_OFF = "Turned off until a proposal restores them, because a thief may hold the mailbox too."
+_LOGIN_BY_MAIL = (
+    "This user has used a mailed link, so the login may belong to whoever could read that mailbox. It would now"
+    " control a stall or a cash desk. Unless you have seen the user log in, secure the user first."
+)
 _LEFT_OUT_SHOWN = 20
 _ROLES = {
     Role.CUSTOMER: "customer, who pays from their own accounts",
@@ -274,10 +278,18 @@ async def _describe_user_change(request: pb.ChangeUserRequest, scope: Scope) -> 
     if request.remove_merchant and user.merchant and user.merchant.is_cashier:
         warning = "This user is a cashier. Withdraw the float first, or it becomes money that the user is owed."
         details.insert(-1, *warn(warning))
+    details[-1:-1] = _warn_of_login_by_mail(request, user)
     if user.role == Role.CUSTOMER and request.HasField("role") and Role(request.role) != user.role:
         details.insert(-1, ("Promotion", "The user's password and passkeys are removed."))
     title = f"Change the {user.role.name.lower()} {user.name}: {subjects}"
     return Description(title, details, user, _invitation(request, request.role or user.role))
+
+
+def _warn_of_login_by_mail(request: pb.ChangeUserRequest, user: User) -> list[Detail]:
+    """Warn if a login that may come from a mailed link would become that of a stall or a cashier."""
+    gains_power = not user.merchant or (request.merchant.is_cashier and not user.merchant.is_cashier)
+    is_due = request.HasField("merchant") and gains_power and user.mail_reset_at_us > user.secured_at_us
+    return [*warn(_LOGIN_BY_MAIL if is_due else "")]
 
 
 async def _describe_payout(
@@ -319,7 +331,9 @@ async def _describe_mail(request: pb.ChangeUserRequest, user: User, scope: Scope
     new_contact, details = codec.contact_after(request, contact), []
     address = registry.mail_address(new, new_contact)
     if request.restore_mail_links:
-        details.append(("Mailed links", "Turned on again. Check that no lost phone can still read the mailbox."))
+        details.append(
+            ("Mailed links", "Turned on again. Check that no thief or lost phone can still read the mailbox.")
+        )
     # An address that gets no links yet may do so after a change that needs no description of it.
     is_new = registry.has_mail and new.role is Role.CUSTOMER and address_in(new_contact) != address_in(contact)
     if is_new or address != registry.mail_address(user, contact):
@@ -403,9 +417,10 @@ async def _lock_and_describe(request: pb.SecureUserRequest, scope: Scope) -> Des
     before = await find_user(name := parse_name(request.name), engine)
     locked = await engine.query(partial(lock_user, access.registry, access.authenticator, caller, request))
     effect, reason = ("Effect", _ERASURE), ("Reason", parse_reason(request.reason))
+    mail_off = [("Mailed links", _MAIL_OFF)] if access.registry.has_mail and is_ordinary_member(locked) else []
     if not request.invite:
         status = "The user is already disabled, and stays disabled whether you accept or reject this proposal."
-        details = [("User", name), ("Status", status), effect, reason]
+        details = [("User", name), ("Status", status), effect, *mail_off, reason]
         return Description(f"Erase the credentials of {name}, who is now locked out", details, locked)
     user, _ = await engine.query(partial(load_subject, request))
     require_own_login(user)
@@ -415,7 +430,7 @@ async def _lock_and_describe(request: pb.SecureUserRequest, scope: Scope) -> Des
         ("Status", "The user is locked out now. If you accept, the user is enabled again."),
         effect,
         _describe_link(request),
-        *([("Mailed links", _MAIL_OFF)] if access.registry.has_mail and is_ordinary_member(user) else []),
+        *mail_off,
         (cautions.ADVICE_LABEL, cautions.CHECK_WHO_ASKS),
         reason,
     ]

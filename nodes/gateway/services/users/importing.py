@@ -186,7 +186,8 @@ class Importer:
         gets_contact = not (has_gone or row.is_contact_erased) and _split(row.contact) < _split(member.contact)
         outcome = self._judge_link(member, user, invitation)
         is_mailed = outcome in _INVITING and self._is_mailed(user, member.contact if gets_contact else row.contact)
-        return _Verdict(outcome=outcome, gets_contact=gets_contact, is_mailed=is_mailed)
+        version = row.contact_set_at_us if gets_contact else 0
+        return _Verdict(outcome=outcome, gets_contact=gets_contact, is_mailed=is_mailed, contact_version=version)
 
     def _judge_link(self, member: _Member, user: User, invitation: Mail | None) -> pb.ImportOutcome.ValueType:
         """Return whether an existing member is invited again."""
@@ -210,7 +211,11 @@ class Importer:
         names, contacts, languages = {}, {}, {}
         for member, verdict in zip(page, verdicts, strict=True):
             # An address is a credential, so an existing member gets only one of which the approver was warned.
-            if caller.approver and verdict.gets_contact and not member.proposed.gets_contact:
+            # She gets it only once, or finishing an interrupted import would restore one that was removed since.
+            is_approved = (
+                member.proposed.gets_contact and member.proposed.contact_version == verdict.contact_version
+            )
+            if caller.approver and verdict.gets_contact and not is_approved:
                 verdict.CopyFrom(_refuse(f"{member.name} has been added or changed since the proposal"))
             if verdict.outcome not in _INVITING and not verdict.gets_contact:
                 continue

@@ -12,7 +12,7 @@ from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED
 from interbank.v1.proposal_pb2 import STEP_STATE_DONE, STEP_STATE_LEFT, ProposalStep
 from nodes.common.clock import clock
 from nodes.core.closed_loop.batches import shorten
-from nodes.core.closed_loop.payout_plans import has_failed, is_held
+from nodes.core.closed_loop.payout_plans import has_failed, is_held, is_void
 from nodes.core.closed_loop.payouts import LeftOut, Note, Payout
 from nodes.core.roles import Role
 from nodes.core.users.registry import Task, User
@@ -131,7 +131,7 @@ async def describe_destinations(requests: Sequence[pb.OffboardUserRequest], stat
             iban = _iban_of(request)
             other = f". It replaces {own.iban}" if own and own.iban != iban else ""
             return f"{iban}, {' '.join(request.holder.split())} (entered by staff){other}"
-        if own:
+        if own and not is_void(own, users[own.user]):
             held = (
                 f". {LEFT_OUT_TEXTS[LeftOut.MAIL_RESET]}" if is_held(own, users[own.user], clock.now_us()) else ""
             )

@@ -654,9 +654,10 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             destination = await state.store.tables.payouts.load_destination(name)
             if destination and destination.source is DestinationSource.MEMBER:  # A thief may have entered it.
                 await state.store.commit(delete_payouts(destinations=[name]))
-            new = replace(rules.secure(old, now_us), fingerprint=use.fingerprint)
+            # The thief may hold the mailbox, and would get back in after the next activation.
+            new = replace(rules.secure(old, now_us), fingerprint=use.fingerprint, mail_links_off=True)
             if request.invite:  # Enabling the user must wait until a thief's mandates are revoked.
-                new = replace(new, is_disabled=True, fingerprint=use.partial_fingerprint, mail_links_off=True)
+                new = replace(new, is_disabled=True, fingerprint=use.partial_fingerprint)
             return (await self._registry.commit_users(state, caller, why, [(old, new)], {}))[0], use
 
         user, use = await self._query(lock_out)

@@ -81,9 +81,16 @@ def test_only_the_right_kind_of_destination_is_paid(run, user, destination, reas
 def test_a_members_own_iban_gets_nothing_for_seven_days_after_a_mailed_reset(destination, is_leaver, days, reason):
     reset_at_us, owed = 10**15, replace(CLAIM, id="owed", run_id="", withdrawal_id="w", withdrawn_sequence=1)
     run = replace(MEMBERS, planned_at_us=reset_at_us + int(days * 86_400 * 10**6))
+    destination = replace(destination, set_at_us=reset_at_us + 1)
     payee = rules.Payee(replace(ANN, mail_reset_at_us=reset_at_us), destination, [owed] * is_leaver)
     payout = rules.address(run, replace(CLAIM, replaces="owed" * is_leaver), payee)
     assert rules.find_obstacle(run, payout, payee, ()) is reason
+
+
+@pytest.mark.parametrize(("reset_at_us", "iban"), [(49, "DE1"), (50, ""), (51, "")])
+def test_a_reset_by_mail_voids_the_iban_that_a_thief_may_have_entered_before(reset_at_us, iban):
+    payee = rules.Payee(replace(ANN, mail_reset_at_us=reset_at_us), OWN, [])
+    assert rules.address(MEMBERS, CLAIM, payee).iban == iban
 
 
 def test_a_large_amount_comes_first_and_a_full_run_leaves_out_the_newest_request(monkeypatch):

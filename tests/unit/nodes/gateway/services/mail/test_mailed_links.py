@@ -12,6 +12,7 @@ from nodes.core.roles import Role
 from nodes.core.users.activation import decode_token, encode_token
 from nodes.core.users.display_names import DisplayName
 from nodes.core.users.mail import MailKind, address_in
+from nodes.gateway.services.credentials.activation import ActivationService
 from nodes.gateway.services.mail import outbox
 from nodes.gateway.services.mail.link_requests import OVERALL, PER_MEMBER, PER_SOURCE, LinkRequests
 from nodes.presentation.users import INVITED, LINK_EXPIRED, describe_status
@@ -19,6 +20,8 @@ from nodes.rpc.errors import ResourceExhausted
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from tests.support.gateway.administered import deliver
 from tests.support.gateway.calling import Passkeys, refusal
+from tests.support.gateway.desk import AS_DAVE
+from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.engine import OPERATOR
 from tests.support.gateway.enrolling import CONSOLE
 
@@ -111,7 +114,7 @@ async def test_an_invitation_waits_through_a_failover_and_works_once(office):
     await office.use(letter.token, language="en")
     user = await office.user("omar")
     assert (user.mail_state, user.language) == (pb.MAIL_STATE_QUALIFIES, "en")
-    assert not user.HasField("payouts_held_until")
+    assert user.HasField("payouts_held_until")  # A thief may have read the invitation.
     assert await office.is_void(letter.token)
     assert not await office.stored()
     assert letter.token not in str(office.gateway.audit.mock_calls)
@@ -224,10 +227,11 @@ async def test_links_die_with_the_mail_server_setting(office):
     assert (await office.invite()).token
 
 
-async def test_a_secured_member_gets_no_link(office):
+async def test_a_secured_member_gets_no_link_even_after_her_next_activation(office):
     await office.call(OPERATOR, "SecureUser", name="nina", **WHY)
     assert not await office.request_link()
-    assert (await office.invite()).token
+    await office.use((await office.invite()).token)
+    assert not await office.request_link()
 
 
 async def test_a_lost_phone_turns_mailed_links_off_until_they_are_restored(office):
@@ -238,6 +242,28 @@ async def test_a_lost_phone_turns_mailed_links_off_until_they_are_restored(offic
     assert not await office.request_link()
     await office.gateway.change("nina", restore_mail_links=True)
     assert await office.request_link()
+
+
+@pytest.mark.parametrize("is_cashier", [False, True])
+async def test_the_approver_is_warned_if_a_login_by_mail_would_become_a_merchants(desk, is_cashier):
+    async def count_warnings(name):
+        merchant = {"name": f"Desk {name}", "is_cashier": is_cashier}
+        proposal = await desk.propose("ChangeUser", name=name, merchant=merchant, **AS_DAVE)
+        return sum(detail.is_warning for detail in proposal.details)
+
+    desk.gateway.mail_secret = b"secret"
+    await desk.restart()
+    await desk.enrolling.declare(staff=None)
+    await desk.require(second_approver=True)
+    desk.dave = await desk.log_in("dave")
+    for name in "nina", "omar":
+        await desk.gateway.add(name, contact=f"{name}@example.org", accounts=[{"bank": "HDFC"}])
+    await desk.gateway.change("nina", invite=True)
+    [letter] = await deliver(desk.gateway)
+    gateway = desk.gateway
+    desk.services.append(ActivationService(gateway.engine, gateway.audit, gateway.access, gateway.submitter))
+    await desk.call(CONSOLE, "Activate", token=letter.token, new_password=PASSWORD)
+    assert (await count_warnings("nina"), await count_warnings("omar")) == (1, 0)
 
 
 async def test_every_former_address_is_told_and_then_forgotten(office):
@@ -267,10 +293,18 @@ async def test_an_invitation_that_is_renewed_while_the_old_one_is_sent_stays_que
     assert await deliver(office.gateway)
 
 
-async def test_erasing_a_former_member_erases_her_mails(office):
-    await office.gateway.change("nina", contact="new@example.org", invite=True)
+@pytest.mark.parametrize("removal", [{"contact": "4711"}, {"contact": ""}, {"display_name": ""}])
+async def test_disabling_a_member_and_changing_her_address_in_steps_hides_nothing(office, removal):
+    for change in {"is_disabled": True}, removal, {"language": "de"}, {"contact": "thief@example.org"}:
+        await office.gateway.change("nina", **change)
+    assert [it.recipient for it in await deliver(office.gateway)] == [ADDRESS]
+
+
+async def test_a_departure_erases_the_members_mails_and_causes_none(office):
+    await office.gateway.add("omar", contact="omar@example.org")
+    await office.gateway.change("omar", contact="new@example.org", invite=True)
     assert len(await office.stored()) == 2
-    await office.gateway.change("nina", is_disabled=True, display_name="")
+    await office.call(OPERATOR, "OffboardUser", name="omar", idempotency_key="k", **WHY)
     assert not await office.stored()
 
 
