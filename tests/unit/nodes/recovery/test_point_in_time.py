@@ -247,7 +247,8 @@ def test_going_back_erases_a_later_contact_but_not_the_earlier_name(site):
         store_user(nodes, load_user(nodes, "alice"))
     assert site.recover(to_us=MOMENT_US).step_back.repairs == {Repair.CONTACT: ["alice"]}
     with site.running() as nodes:
-        assert run_without_loop(nodes.gateway.store.registry.read_display_rows(0, 9)) == [alice, bob]
+        rows = run_without_loop(nodes.gateway.store.registry.read_display_rows(0, 9))
+    assert rows == [alice, replace(bob, indexed_address="bob@x.org")]
 
 
 def test_nobody_is_locked_for_pairing_a_till_or_accepting_an_invitation(site):
