@@ -92,7 +92,7 @@ def install_hmac_keys(
             )
         write_hmac_key(target, target.root / name, key)
         if not key:
-            yield f"{name} is new: run `cluster keys save FILE`, and take a new backup."
+            yield f"{name} is new: run `cluster keys save FILE.gpg`, and take a new backup."
 
 
 def _is_key_replaced(key: bytes, fingerprint_file: Path) -> bool:

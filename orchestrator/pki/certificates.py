@@ -312,7 +312,7 @@ def ensure_token_key(folder: ClusterFolder) -> Iterator[CertificateChange]:
 def review_hmac_keys(folder: ClusterFolder) -> Iterator[CertificateChange]:
     """Create the HMAC keys that the cluster has never had. A lost key is reported, and never replaced."""
     for path in create_hmac_keys(folder):
-        yield CertificateChange(path, "created; save it with `cluster keys save FILE`")
+        yield CertificateChange(path, "created; save it with `cluster keys save FILE.gpg`")
     for path in folder.hmac_keys:
         if not read_hmac_key(folder, path):
             yield CertificateChange(path, explain_lost_key(folder, path))

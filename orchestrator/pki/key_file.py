@@ -2,7 +2,7 @@
 
 The archive contains certs/ and the credential files that cluster.yaml refers to, with paths relative to the
 cluster's directory. It omits the token key. A new token key only makes users log in again, whereas a saved one may
-have been replaced since because it was stolen.
+have been replaced since because it was stolen. `orchestrator.pki.passphrase` encrypts the archive.
 """
 
 import gzip
@@ -11,6 +11,7 @@ import tarfile
 import time
 import zlib
 from contextlib import suppress
+from functools import cache
 from hashlib import sha256
 from io import BytesIO
 from pathlib import Path
@@ -34,6 +35,7 @@ from orchestrator.pki.offsite_keys import (
     ensure_offsite_keys,
     read_address,
 )
+from orchestrator.pki.passphrase import ask_passphrase, decrypt, encrypt, is_encrypted
 
 Files = dict[Path, bytes]
 """The contents of files, by their paths relative to a cluster's directory."""
@@ -43,10 +45,10 @@ RELATIVE = ClusterFolder(Path())
 _ARCHIVE_BYTES_MAX = 64 * 1024 * 1024
 
 
-def save_keys(config: ClusterConfig, target: Path) -> list[Path]:
+def save_keys(config: ClusterConfig, target: Path, passphrase: bytes | None = None) -> list[Path]:
     """Write the key file atomically, and return the secrets that it lacks, such as the key of an offline CA.
 
-    The caller holds the cluster's lock. Raises `CommandError`.
+    The file is encrypted if there is a ``passphrase``. The caller holds the cluster's lock. Raises `CommandError`.
     """
     folder = config.folder
     require_usable_authority(config)
@@ -64,14 +66,14 @@ def save_keys(config: ClusterConfig, target: Path) -> list[Path]:
     if not (config.offsite or config.has_unknown_offsite):
         files.pop(RELATIVE.offsite_keys / REPOSITORY, None)
     files[RELATIVE.saved_keys_digest] = _digest(config)
-    _require_safe_target(config, target, files)
+    _require_safe_target(config, target, files, passphrase)
     buffer = BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
         for path, content in sorted(files.items()):
             member = tarfile.TarInfo(str(path))
             member.size, member.mode, member.mtime = len(content), 0o600, int(time.time())
             archive.addfile(member, BytesIO(content))
-    atomic_write(target, buffer.getvalue())
+    atomic_write(target, encrypt(buffer.getvalue(), passphrase) if passphrase else buffer.getvalue())
     if os.access(folder.saved_keys_digest.parent, os.W_OK):
         atomic_write(folder.saved_keys_digest, files[RELATIVE.saved_keys_digest])
     omitted = [path for path in list_credential_files(config) if folder.relative(path) not in files]
@@ -82,9 +84,36 @@ def save_keys(config: ClusterConfig, target: Path) -> list[Path]:
 
 
 def read_key_file(path: Path) -> Files:
-    """Return the contents of a key file, which may be a pipe. Raises `CommandError` or OSError."""
+    """Return the files in a key file. See `read_plain_key_file`."""
+    return _unpack(read_plain_key_file(path), path)
+
+
+def read_plain_key_file(path: Path) -> bytes:
+    """Return the unencrypted bytes of a valid key file, which may be a pipe. Raises `CommandError` or OSError.
+
+    If the file is encrypted, the process asks for its passphrase, but only the first time.
+    """
+    content = _read(path)
+    plain = _unlock(content, path) if is_encrypted(content) else content
+    _unpack(plain, path)
+    return plain
+
+
+def _read(path: Path) -> bytes:
+    with path.open("rb") as file:
+        return file.read(_ARCHIVE_BYTES_MAX)
+
+
+@cache
+def _unlock(content: bytes, path: Path) -> bytes:
+    if (plain := decrypt(content, ask_passphrase(path), bytes_max=_ARCHIVE_BYTES_MAX)) is None:
+        raise CommandError(f"the passphrase is wrong, or {path} is damaged: try again, or use another copy")
+    return plain
+
+
+def _unpack(plain: bytes, path: Path) -> Files:
     files = {}
-    with suppress(gzip.BadGzipFile, EOFError, zlib.error, tarfile.TarError), gzip.open(path) as file:
+    with suppress(gzip.BadGzipFile, EOFError, zlib.error, tarfile.TarError), gzip.open(BytesIO(plain)) as file:
         # The tarfile module would stop reading before the checksum at the end of the gzip stream.
         with tarfile.open(fileobj=BytesIO(file.read(_ARCHIVE_BYTES_MAX)), mode="r:") as archive:
             for member in archive:
@@ -98,7 +127,7 @@ def read_key_file(path: Path) -> Files:
             return files
     raise CommandError(
         f"{path} is damaged, or is not a file from `cluster keys save`: use another copy, or decrypt the file if"
-        " you have encrypted it"
+        " you have encrypted it with anything but `gpg --symmetric`"
     )
 
 
@@ -117,8 +146,8 @@ def explain_unsaved_keys(config: ClusterConfig) -> str | None:
         return None
     problem = "have changed since they were saved" if saved.exists() else "have never been saved"
     return (
-        f"the keys {problem}, and backups do not contain them: run `cluster keys save FILE`, and keep that file on"
-        " another machine"
+        f"the keys {problem}, and backups do not contain them: run `cluster keys save FILE.gpg`, and keep that"
+        " file on another machine"
     )
 
 
@@ -156,14 +185,22 @@ def _digest(config: ClusterConfig) -> bytes:
     return f"{sha256(digests).hexdigest()}\n".encode()
 
 
-def _require_safe_target(config: ClusterConfig, target: Path, files: Files) -> None:
+def _require_safe_target(config: ClusterConfig, target: Path, files: Files, passphrase: bytes | None) -> None:
     folder = config.folder
     for directory in (folder.certs, folder.root / "backups", folder.root / config.gateway.commit_log):
         if target.resolve().is_relative_to(directory.resolve()):
             raise CommandError(f"the key file must be kept apart from {directory}: choose another directory")
     if target.exists():
+        earlier = _read(target) if target.is_file() else b""
+        if passphrase and is_encrypted(earlier):
+            if (plain := decrypt(earlier, passphrase, bytes_max=_ARCHIVE_BYTES_MAX)) is None:
+                raise CommandError(
+                    f"{target} already exists, and this passphrase does not open it: use its passphrase, or choose"
+                    " another name"
+                )
+            earlier = plain
         with suppress(CommandError):
-            if target.is_file() and read_key_file(target)[RELATIVE.backup_key] == files[RELATIVE.backup_key]:
+            if _unpack(earlier, target)[RELATIVE.backup_key] == files[RELATIVE.backup_key]:
                 return
         raise CommandError(
             f"{target} already exists, and is not an earlier copy of these keys: choose another name, because"

@@ -68,7 +68,7 @@ _WORDING: dict[str, tuple[str, str]] = {
     WarningCode.SHIPMENT_FAILED: ("the off-site shipment failed", _CHECK_REPOSITORY),
     WarningCode.SHIPMENT_MISSING: ("the off-site copy is incomplete", _CHECK_REPOSITORY),
     WarningCode.SHIPMENT_OVERDUE: ("an off-site shipment is overdue", _CHECK_REPOSITORY),
-    WarningCode.SAVED_KEYS_OUTDATED: ("the saved keys are out of date", "Run `cluster keys save FILE`."),
+    WarningCode.SAVED_KEYS_OUTDATED: ("the saved keys are out of date", "Run `cluster keys save FILE.gpg`."),
     WarningCode.ALERTS_FAILING: ("some alerts cannot be delivered", "Run `cluster alerts test`."),
     WarningCode.HEARTBEAT_FAILING: ("the heartbeat cannot be delivered", "Run `cluster alerts test`."),
 }

@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.running_cluster import call
 from tests.support.timing import wait_until
+from tests.support.tools import require_programs
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
 
@@ -26,6 +27,7 @@ def test_payments_and_revocations_survive_old_keys_rotated_keys_and_lost_keys(cl
         cluster.shell("alice", "pay bob@HDFC 10 from ICICI")
         return cluster.shell_json("alice", "balance")
 
+    require_programs("gpg")
     elsewhere, ca = tmp_path_factory.mktemp("elsewhere"), cluster.folder / "certs" / "ca"
     key_file, thief = str(elsewhere / "keys.tar.gz"), elsewhere / "thief"
     cluster_id, authority = (ca / "cluster-id").read_bytes(), (ca / "ca.crt").read_bytes()
@@ -61,10 +63,11 @@ def test_payments_and_revocations_survive_old_keys_rotated_keys_and_lost_keys(cl
     assert (ca / "cluster-id").read_bytes() == cluster_id
     assert (ca / "ca.crt").read_bytes() != authority
 
-    cluster.run("keys", "save", f"{key_file}.new")
+    cluster.run("keys", "save", f"{key_file}.gpg", stdin="a passphrase\n")
     cluster.run("down")
     shutil.rmtree(ca.parent)
     assert cluster.run("up", expect=None).returncode != 0
-    cluster.run(*RECOVER, "--keys", f"{key_file}.new")
+    cluster.run(*RECOVER, "--keys", f"{key_file}.gpg", stdin="another\n", expect=1)
+    cluster.run(*RECOVER, "--keys", f"{key_file}.gpg", stdin="a passphrase\n")
     cluster.run("up")
     cluster.run("audit")

@@ -14,7 +14,8 @@ keys_option = click.option(
     "keys_file",
     type=click.Path(path_type=Path, exists=True, dir_okay=False),
     metavar="FILE",
-    help="The file that `cluster keys save` wrote. It is needed if certs/ was lost, as on a new machine.",
+    help="The file that `cluster keys save` wrote. It is needed if certs/ was lost, as on a new machine. If it"
+    " is encrypted, the command asks for the passphrase, or reads it from standard input.",
 )
 
 
@@ -30,28 +31,36 @@ def keys() -> None:
 def save(*, target: Path, output: str, folder: ClusterFolder) -> None:
     """Write the cluster's private keys and other secrets into one file.
 
-    On a new machine, `cluster recover` needs this file in addition to a backup. FILE is a
-    gzipped tar archive that only you can read. It is not encrypted, and anyone who has it controls the cluster, so
-    encrypt it, for example with `gpg --symmetric FILE`, and keep it apart from the backups.
+    On a new machine, `cluster recover` needs this file in addition to a backup. Anyone who can read it controls
+    the cluster, so give it a name that ends in .gpg. The command then asks for a passphrase, or reads it from
+    standard input, and encrypts the file as `gpg --symmetric` does. Under any other name, FILE is a gzipped tar
+    archive that is not encrypted. Keep the file apart from the backups.
 
     `cluster status` tells you when the keys must be saved again.
 
     \b
     Examples:
-      cluster keys save /media/usb/keys.tar.gz
+      cluster keys save /media/usb/keys.gpg
     """
     from nodes.common.lock import cluster_lock
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.config.paths import require_certificates
     from orchestrator.pki.key_file import save_keys
+    from orchestrator.pki.passphrase import SUFFIX, ask_passphrase
 
     config = load_config(folder.config)
     require_certificates(folder)
+    passphrase = ask_passphrase(target, is_new=True) if target.suffix == SUFFIX else None
     with cluster_lock(folder.state):
-        omitted = save_keys(config, target)
+        omitted = save_keys(config, target, passphrase)
+    advice = (
+        "Without its passphrase, nobody can use the file."
+        if passphrase
+        else f"The file is not encrypted, because its name does not end in {SUFFIX}, so anyone who has it controls"
+        " the cluster."
+    )
     lines = [
-        f"Saved the keys in {target}. Anyone who has this file controls the cluster: encrypt it, for example with"
-        " `gpg --symmetric`, and keep it on another machine, apart from the backups.",
+        f"Saved the keys in {target}. {advice} Keep it on another machine, apart from the backups.",
         *(f"The file does not contain {path}: keep your own copy." for path in omitted),
     ]
     print_result(output, "\n".join(lines), written=str(target), omitted=list(map(str, omitted)))
@@ -89,7 +98,7 @@ def rotate(*, output: str, folder: ClusterFolder) -> None:
     steps = [delivery_hint(config.deployment)] if config.deployment else remote
     steps += [
         "start or restart every gateway process",
-        "run `cluster keys save FILE` and `cluster backup`",
+        "run `cluster keys save FILE.gpg` and `cluster backup`",
         "repeat `cluster export operator` for each directory in which you take backups",
     ]
     print_result(output, "\n  ".join(["Replaced both HMAC keys. Next:", *steps]), next_steps=steps)

@@ -119,11 +119,11 @@ def recover(ctx: click.Context, /, *, bank: str | None, is_rehearsal: bool, file
     \b
     Examples:
       cluster recover --reason "disk lost"
-      cluster recover --keys cluster.keys
-      cluster recover --backup /mnt/backups --keys cluster.keys
+      cluster recover --keys keys.gpg
+      cluster recover --backup /mnt/backups --keys keys.gpg
       cluster recover --to "2026-12-01 09:30"
       cluster recover HDFC
-      cluster recover --rehearse --keys cluster.keys
+      cluster recover --rehearse --keys keys.gpg
     """
     from orchestrator.backup.recover_cluster import recover_cluster, rehearse
     from orchestrator.backup.rehearsal import is_scheduled, rehearse_and_record

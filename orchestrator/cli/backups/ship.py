@@ -62,7 +62,7 @@ def ship(*, init: bool, take_over: bool, check: bool, quiet: bool, output: str, 
         )
     lines += (f"warning: {risk.text}" for risk in check_copies(config, is_real=False))
     if record.unsaved_keys_s:
-        lines.append("warning: a recovery needs keys that have not been saved: run `cluster keys save FILE`")
+        lines.append("warning: a recovery needs keys that have not been saved: run `cluster keys save FILE.gpg`")
     if not quiet:
         print_result(
             output, "\n".join(lines), has_backup=record.has_backup, are_keys_saved=not record.unsaved_keys_s
