@@ -206,7 +206,7 @@ def _requirements(release: str) -> str:
     return (ROOT / path).read_text() if release == NEW else _call("git", "show", f"{OLD_COMMIT}:{path}")
 
 
-def _download_wheels(release: str, python: str, folder: Path) -> None:
+def download_wheels(release: str, python: str, folder: Path) -> None:
     with tempfile.NamedTemporaryFile("w") as file, _lock(CACHE / f"wheels-{python}.lock"):
         Path(file.name).write_text(_requirements(release))
         options = ["--only-binary=:all:", "--no-deps", f"--python-version={python}", f"--dest={folder}"]
@@ -220,13 +220,13 @@ def _environment(release: str) -> Path:
     """Return the .venv that a release's ``cluster`` script creates on a test host."""
 
     def build(rig: Rig) -> Path:
-        _download_wheels(release, "3.13", CACHE / "wheels")
+        download_wheels(release, "3.13", CACHE / "wheels")
         host = rig.host(1, "plain")
         host.check_out(release, "/opt/interbank")
         host.run("/opt/interbank/cluster --version; cp -a /opt/interbank/.venv /share", timeout=900)
         return rig.share / ".venv"
 
-    return _cached("venv", _requirements(release), build)
+    return cached("venv", _requirements(release), build)
 
 
 def _docker_layers() -> Path:
@@ -234,7 +234,7 @@ def _docker_layers() -> Path:
 
     def build(rig: Rig) -> Path:
         for release in (NEW, OLD):
-            _download_wheels(release, "3.11", CACHE / "base/wheels")
+            download_wheels(release, "3.11", CACHE / "base/wheels")
         host = rig.host(1)
         host.write("/root/pause/Dockerfile", f'FROM {_BASE_IMAGE}\nUSER 65535\nENTRYPOINT ["sleep", "infinity"]\n')
         host.run(f"""
@@ -248,10 +248,10 @@ def _docker_layers() -> Path:
         host.cut()
         return host.directory / "docker"
 
-    return _cached("docker", _requirements(OLD) + _requirements(NEW), build)
+    return cached("docker", _requirements(OLD) + _requirements(NEW), build)
 
 
-def _cached(kind: str, inputs: str, build: Callable[[Rig], Path]) -> Path:
+def cached(kind: str, inputs: str, build: Callable[[Rig], Path]) -> Path:
     path = CACHE / f"{kind}-{hashlib.sha256(inputs.encode()).hexdigest()[:12]}"
     with _lock(path.with_suffix(".lock")):
         if not path.exists():
