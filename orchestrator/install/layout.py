@@ -1,0 +1,14 @@
+"""Where the Debian package keeps the program and the cluster."""
+
+from pathlib import Path
+
+PROGRAM = Path("/usr/lib/interbank")
+"""The virtual environment, which belongs to root."""
+COMMAND = Path("/usr/sbin/cluster")
+USER = "payments"
+HOME = Path("/srv/payments")
+DIRECTORY = HOME / "cluster"
+"""The cluster's directory, or a symbolic link to it if the cluster is older than the package."""
+UNIT = "payments"
+UNIT_FILE = Path(f"/usr/lib/systemd/system/{UNIT}.service")
+SITE = Path("/etc/nginx/conf.d/payments.conf")

@@ -1,0 +1,118 @@
+"""Running a `cluster` command as the service's user, on behalf of root."""
+
+import os
+import pwd
+import re
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from nodes.common.errors import CommandError
+from orchestrator.config.paths import CONFIG_NAME
+from orchestrator.install import layout, service
+from orchestrator.install.command_line import CommandLine
+from orchestrator.install.handover import Handover, list_groups
+
+STAGE_VARIABLE = "_CLUSTER_STAGE"
+"""Tells the command where the copies of the administrator's files are."""
+ROOT_VARIABLE = "_CLUSTER_ROOT_FD"
+"""Tells the command the file descriptor of `service.root`."""
+_MEMORY = Path("/run")
+_KEPT = re.compile(
+    r"CLUSTER_(?!HOME$).*|_CLUSTER_COMPLETE|COMP_.*|(COLOR)?TERM|NO_COLOR|COLUMNS|LINES|LANG(UAGE)?|LC_.*|TZ"
+    r"|AWS_.*|(?i:(https?|no)_proxy)"
+)
+
+
+def run_as_user(
+    arguments: Sequence[object],
+    *,
+    input: str | None = None,  # noqa: A002 - as in subprocess.run
+    capture: bool = False,
+    has_stopped: bool = False,
+) -> subprocess.CompletedProcess[str]:
+    """Run `cluster` with ``arguments`` as the service's user, on the installed cluster, and wait for it.
+
+    The command shares this process's terminal, unless ``input`` replaces its stdin, or ``capture`` collects its
+    stdout and stderr as text. The files in ``arguments`` are handed over, and `up`, `down` and `restart` go through
+    systemd. ``has_stopped`` tells `down` that the caller has just stopped the unit.
+
+    A failure of the command is only reported in ``returncode``. Raises `CommandError` if a file is unusable.
+    """
+    user, line = find_user(), CommandLine(arguments)
+    with ExitStack() as stack:
+        # Only root can list or change the outer directory, so the service cannot swap the stage.
+        outer = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="interbank-", dir=_MEMORY)))
+        (stage := outer / "files").mkdir(mode=0o700)
+        handover = Handover(stage, user)
+        for parameter, kind, word in list(line.list_paths()):
+            line.replace(parameter, word, str(handover.lend(word, kind)))
+        handover.release()
+        outer.chmod(0o711)
+        environment = _make_environment(user) | {STAGE_VARIABLE: str(stage)}
+        ours, theirs = map(stack.enter_context, socket.socketpair(type=socket.SOCK_SEQPACKET))
+        descriptors = [theirs.fileno()] if line.name in ("up", "down", "restart") else []
+        process = subprocess.Popen(  # noqa: S603 - this program
+            [sys.executable, "-I", "-m", "orchestrator.install", *line.words],
+            stdin=None if input is None else subprocess.PIPE,
+            stdout=subprocess.PIPE if capture else None,
+            stderr=subprocess.PIPE if capture else None,
+            encoding="utf-8",
+            errors="replace",
+            user=user.pw_uid,
+            group=user.pw_gid,
+            extra_groups=list_groups(user),
+            umask=0o077,
+            cwd="/",
+            env=environment | {ROOT_VARIABLE: str(descriptor) for descriptor in descriptors},
+            pass_fds=descriptors,
+        )
+        theirs.close()
+        threading.Thread(target=service.answer, args=[ours], kwargs={"has_stopped": has_stopped}, daemon=True).start()
+        with process, _leaving_signals_to(process):
+            stdout, stderr = process.communicate(input)
+            handover.collect()
+    code = process.returncode
+    return subprocess.CompletedProcess(arguments, code if code >= 0 else 128 - code, stdout, stderr)  # type: ignore[arg-type]
+
+
+def find_user() -> pwd.struct_passwd:
+    """Return the service's user. Raises `CommandError`."""
+    try:
+        return pwd.getpwnam(layout.USER)
+    except KeyError:
+        raise CommandError(f"the user {layout.USER} does not exist: install the package again") from None
+
+
+def _make_environment(user: pwd.struct_passwd) -> dict[str, str]:
+    kept = {name: value for name, value in os.environ.items() if _KEPT.fullmatch(name)}
+    return kept | {
+        "CLUSTER_FILE": str(Path(kept.get("CLUSTER_FILE") or layout.DIRECTORY / CONFIG_NAME).absolute()),
+        "HOME": user.pw_dir,
+        "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+        "USER": user.pw_name,
+        "LOGNAME": os.environ.get("SUDO_USER", "root"),  # the default of `--by`
+    }
+
+
+@contextmanager
+def _leaving_signals_to(process: subprocess.Popen[str]) -> Iterator[None]:
+    """Outlive the command, so that its files are delivered and deleted. The terminal itself sends it Ctrl-C."""
+
+    def forward(number: int, _: object) -> None:
+        if number in (signal.SIGTERM, signal.SIGHUP):
+            process.send_signal(number)
+
+    numbers = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP)
+    previous = {number: signal.signal(number, forward) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, handler)
