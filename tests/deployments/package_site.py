@@ -1,7 +1,7 @@
 """Empty servers for the Debian package, and the outside world that an installation needs.
 
-Host 1 is the outside world: DNS, Debian's ACME server pebble, SFTP storage and a mail server. Hosts 2 to 9 are servers.
-To get a site by hand, run this as root with the checkout's Python::
+Host 1 is the outside world: DNS, Debian's ACME server pebble, SFTP storage and a mail server.
+Hosts 2 to 9 are servers. To get a site by hand, run this as root with the checkout's Python::
 
     from tests.deployments.package_site import Site, build_package
     from tests.deployments.rig import Rig
@@ -41,8 +41,8 @@ _APT = """
     echo 'deb [trusted=yes] file:/cache/debs ./' > /etc/apt/sources.list
     echo 'APT::Sandbox::User "root";' > /etc/apt/apt.conf.d/cache  # Only root can read /cache.
 """
-_PEBBLE = """{"pebble": {"listenAddress": ":14000", "managementListenAddress": ":15000", "httpPort": 80, "tlsPort": 443,
-    "certificate": "/root/outside.crt", "privateKey": "/root/outside.key"}}"""
+_PEBBLE = """{"pebble": {"listenAddress": ":14000", "managementListenAddress": ":15000", "httpPort": 80,
+    "tlsPort": 443, "certificate": "/root/outside.crt", "privateKey": "/root/outside.key"}}"""
 _MAIL_SERVER = f"""
 import signal, ssl
 from aiosmtpd.controller import Controller
@@ -86,7 +86,9 @@ class Site:
 
     def point_names_at(self, host: Host, names: tuple[str, ...] = NAMES) -> None:
         """Change the DNS, so that these names, and no other names of servers, resolve to ``host``."""
-        self.outside.write("/etc/names", f"10.77.0.1 {' '.join(_OUTSIDE_NAMES)}\n{host.address} {' '.join(names)}\n")
+        self.outside.write(
+            "/etc/names", f"10.77.0.1 {' '.join(_OUTSIDE_NAMES)}\n{host.address} {' '.join(names)}\n"
+        )
         self.outside.run("systemctl restart dns")
         self.outside.until(f"getent hosts {names[0]} | grep '^{host.address} '")
 
@@ -105,8 +107,9 @@ class Site:
             mkdir -p /share/roots
             new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 365'
             $new -subj /CN=root -keyout root.key -out /share/roots/outside.crt -addext keyUsage=keyCertSign
-            $new -subj /CN=outside -keyout outside.key -out outside.crt -CA /share/roots/outside.crt -CAkey root.key \\
-                -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:{",DNS:".join(_OUTSIDE_NAMES)}
+            $new -subj /CN=outside -keyout outside.key -out outside.crt -CA /share/roots/outside.crt \\
+                -CAkey root.key -addext basicConstraints=CA:FALSE \\
+                -addext subjectAltName=DNS:{",DNS:".join(_OUTSIDE_NAMES)}
             systemd-run --unit dns dnsmasq --keep-in-foreground --no-resolv --address=/#/ --addn-hosts=/etc/names
             systemd-run --unit acme -E PEBBLE_VA_NOSLEEP=1 -E PEBBLE_WFE_NONCEREJECT=0 -E PEBBLE_AUTHZREUSE=0 \\
                 pebble -config /root/pebble.json
@@ -120,7 +123,8 @@ class Site:
         self.point_names_at(self.outside, ("outside.example.org",))
         self.outside.until("""
             curl -fsS --cacert /share/roots/outside.crt https://acme.example.org:15000/roots/0 > acme.crt
-            cp acme.crt /share/roots && cp /share/roots/* /usr/local/share/ca-certificates && update-ca-certificates
+            cp acme.crt /share/roots
+            cp /share/roots/* /usr/local/share/ca-certificates && update-ca-certificates
         """)
 
 
@@ -147,7 +151,8 @@ class Server(Host):
         command = self.rig.command("run", self.number, "timeout", "--kill-after=5", timeout, *login)
         shown, answered = b"", 0
         with subprocess.Popen(command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
-            assert process.stdin and process.stdout
+            assert process.stdin
+            assert process.stdout
             while chunk := process.stdout.read(65536):
                 shown += chunk
                 line = shown[answered:].rpartition(b"\n")[2].decode(errors="replace")
@@ -181,7 +186,9 @@ def build_package() -> Path:
         host = rig.host(1, "plain")
         host.check_out(NEW, "/root/interbank")
         host.run(f"{_APT}\napt-get update && apt-get install -y --no-install-recommends make dpkg-dev git")
-        host.run("git init --quiet && git add --all && make deb && cp -r dist /share", "/root/interbank", timeout=900)
+        host.run(
+            "git init --quiet && git add --all && make deb && cp -r dist /share", "/root/interbank", timeout=900
+        )
         return rig.share / "dist"
 
     files = "git ls-files -zco --exclude-standard ':!tests' ':!docs' | xargs -0 sha256sum"
