@@ -61,6 +61,8 @@ from orchestrator.output.formats import format_size
 from orchestrator.pki.certificates import RENEWAL_WINDOW, list_certificates
 from orchestrator.pki.hmac_keys import explain_lost_key, read_hmac_key
 from orchestrator.pki.key_file import unsaved_keys_warning
+from orchestrator.supervisor import unit
+from orchestrator.supervisor.fingerprint import PROGRAM_CHANGED, has_program_changed
 from orchestrator.supervisor.jobs.backup_monitor import check_newest_backup, find_newest_backup
 from orchestrator.supervisor.lifecycle import preflight
 from orchestrator.supervisor.postmaster import find_programs
@@ -509,6 +511,7 @@ def _check_programs(config: ClusterConfig) -> Iterator[CheckResult]:
 def _check_cluster(config: ClusterConfig) -> Iterator[CheckResult]:
     folder = config.folder
     nodes = describe_nodes(folder)
+    yield from _check_supervisor(folder, nodes)
     if not is_down(nodes):
         yield from _check_nodes(nodes)
         yield from _check_service(config, nodes)
@@ -528,6 +531,20 @@ def _check_cluster(config: ClusterConfig) -> Iterator[CheckResult]:
     for message in check_drift(config, nodes):
         yield _from_message("configuration", "warn", message)
     yield from _check_second_approver(config, nodes)
+
+
+def _check_supervisor(folder: ClusterFolder, nodes: Nodes) -> Iterator[CheckResult]:
+    """Report a stopped cluster only if it has a unit, because any other may well be checked before its start."""
+    if not is_down(nodes):
+        if has_program_changed(folder.control_socket):
+            yield _from_message("nodes", "warn", PROGRAM_CHANGED)
+    elif service := unit.find_unit(folder):
+        detail = "the cluster is down"
+        if folder.recovered.exists():
+            detail += ", and waits for its first start after a recovery"
+        elif unit.read_state(service) in ("activating", "failed"):
+            detail += f", because the service {service} fails to start"
+        yield CheckResult("nodes", "fail", detail, f"run `{unit.name_command()} up`")
 
 
 def _check_service(config: ClusterConfig, nodes: Nodes) -> Iterator[CheckResult]:

@@ -3,6 +3,7 @@
 import getpass
 import os
 import pwd
+import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, get_args
@@ -25,7 +26,9 @@ from nodes.common.errors import CommandError, ConfigError
 from nodes.common.local_time import set_zone
 from orchestrator.config.paths import CONFIG_NAME, ClusterFolder, find_config, has_content
 from orchestrator.config.time_zone import read_time_zone
+from orchestrator.install import layout
 from orchestrator.output.formats import parse_duration
+from orchestrator.supervisor import unit
 
 _SUMMARY_MAX = 1000
 _NETWORK_COMMANDS = (
@@ -122,6 +125,11 @@ def require_folder(file: Path) -> ClusterFolder:
             f"{file} is missing, but its directory contains a cluster's data: correct the file name, or put the"
             " file back; every backup contains a copy, and `cluster recover` brings back a lost cluster"
         )
+    if not file.is_file() and Path(sys.prefix) == layout.PROGRAM:
+        if not unit.root:
+            raise CommandError(f"{file} does not exist; for this host's installation, run `sudo cluster ...`")
+        if file.parent == layout.DIRECTORY:
+            raise CommandError("this host has no cluster yet: `sudo cluster install` sets one up")
     if not file.is_file():
         raise CommandError(
             f"{file} does not exist; run this command in the cluster's directory or pass --file; `cluster init`"

@@ -3,20 +3,16 @@
 import os
 import sys
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from interbank.names import split_address
 from nodes.common.errors import CommandError
-from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.schema import ConsoleConfig, ServerConfig
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.deploy.processes import render, write_export
 from orchestrator.deploy.systemd import command_line
-
-UNIT_DIRECTORY = Path("/etc/systemd/system")
 
 
 class _Site(NamedTuple):
@@ -43,16 +39,6 @@ def export_host(config: ClusterConfig, target: Path) -> list[Path]:
     write_export(target, files)
     (target / "payments.service").chmod(0o644)  # Its copy inherits the mode, and `cluster up` looks for that copy.
     return [target / name for name in files]
-
-
-def find_installed_unit(folder: ClusterFolder) -> str:
-    """Return the name of the installed systemd service that runs this cluster, or an empty string."""
-    line = b"WorkingDirectory=" + bytes(folder.root.resolve()).replace(b"%", b"%%")
-    for unit in sorted(UNIT_DIRECTORY.glob("*.service")):
-        with suppress(OSError):
-            if line in unit.read_bytes().splitlines():
-                return unit.stem
-    return ""
 
 
 def _render_unit(config: ClusterConfig) -> bytes:

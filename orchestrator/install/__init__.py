@@ -4,6 +4,7 @@ Root never trusts the service. The service can write to everything in its home a
 neither parses, follows nor writes a path there. It runs a command as the service's user instead.
 
 - `layout` names the places, and `__main__` is the program behind /usr/sbin/cluster.
-- `user` runs a command as the service's user, and `handover` lends it the files that the administrator names.
+- `user` runs a command as the service's user. `command_line` finds the files that the administrator names, and
+  `handover` lends them to that user.
 - `service` starts and stops the systemd unit.
 """

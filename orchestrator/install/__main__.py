@@ -8,7 +8,7 @@ import os
 import socket
 import sys
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import Any
 
 import click
 
@@ -18,15 +18,13 @@ from orchestrator.install import layout, service
 from orchestrator.install.command_line import CommandLine
 from orchestrator.install.user import ROOT_VARIABLE, STAGE_VARIABLE, run_as_user
 from orchestrator.output.console import print_result
-
-if TYPE_CHECKING:
-    from typing import Any
+from orchestrator.supervisor import unit
 
 
 class _Launcher(click.Command):
     """Passes all arguments on, including `--help` and a request for completions."""
 
-    def main(self, *_: "Any", **__: "Any") -> int:  # type: ignore[override]
+    def main(self, *_: Any, **__: Any) -> int:  # type: ignore[override]
         line = CommandLine(sys.argv[1:])
         has_stopped = False
         is_plain = not {"wipe", "folder"} & line.values.keys() and "CLUSTER_FILE" not in os.environ
@@ -54,8 +52,8 @@ class _RealNames(io.TextIOWrapper):
 
 
 def _act_for_root(stage: str) -> None:
-    if descriptor := os.environ.pop(ROOT_VARIABLE, ""):
-        service.root = socket.socket(fileno=int(descriptor))
+    unit.root = socket.socket(fileno=int(os.environ.pop(ROOT_VARIABLE)))
+    unit.root.set_inheritable(False)
     for name in ("stdout", "stderr"):
         if isinstance(stream := getattr(sys, name), io.TextIOWrapper):
             setattr(sys, name, _RealNames(stream, stage))

@@ -4,7 +4,6 @@ The command works on copies in memory. The copy of /home/ann/a.csv is STAGE/home
 show the real name by omitting STAGE. The service can replace any copy, for example with a link or a FIFO.
 """
 
-import hashlib
 import os
 import pwd
 import re
@@ -14,48 +13,65 @@ import subprocess
 import tempfile
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 import click
 
 from nodes.common.errors import CommandError
 
 _LINKS_MAX = 40
-_DOCUMENT = re.compile(r"\w[\w.-]*\.(csv|xml|html|json)")
-"""The names that a command may choose in the administrator's directory. No shell runs such a file."""
+_DOCUMENT = re.compile(r"\w[\w.-]*\.(csv|xml|html|jsonl?)")
+"""The names that a command may choose in a directory of the administrator's. No shell runs such a file."""
+_DESCRIPTOR = re.compile(r"/dev/std(in|out|err)|/(dev|proc/self)/fd/\d+")
+
+
+class _ServicePath(CommandError):
+    """The service can decide where a path leads, so root must leave the path alone."""
 
 
 class Handover:
-    """The files of one command. ``stage`` is an empty directory that only root can change."""
+    """The files of one command. ``stage`` is an empty directory, in a directory that only root can change."""
 
     def __init__(self, stage: Path, user: pwd.struct_passwd) -> None:
         self._stage, self._user = stage, user
         self._size_max = shutil.disk_usage(stage).free // 2
+        self._advice = f"choose a place that belongs to the user {user.pw_name}, such as {user.pw_dir}"
         self._outputs: dict[Path, bytes | None] = {}
-        """The files that the command may write, each with the hash of what was lent."""
+        """The files that the command may write, each with its present content."""
+        self._streams: set[Path] = set()
         self._directories: list[Path] = []
 
     def lend(self, name: str, kind: click.Path) -> Path:
-        """Return the absolute path that the command must use instead of ``name``. Raises `CommandError`."""
+        """Return the absolute path that the command must use instead of ``name``. Raises `CommandError`.
+
+        A ``kind`` that need not exist is an output if it is a file, or a directory that is declared ``writable``.
+        Any other directory stays where it is, so the service's user must be able to reach it.
+        """
         path = Path(os.path.abspath(name))  # noqa: PTH100 - `resolve` would follow the service's links
-        is_output = not kind.exists and (kind.writable or not kind.dir_okay)
-        if self._is_controlled_by_service(path) or (kind.exists and self._may("-r", path)):
+        try:
+            has_parent, mode = bool(self._find_mode(path.parent)), self._find_mode(path)
+        except _ServicePath:
             return path
-        if kind.dir_okay and not is_output and not (kind.exists and path.is_file()):
-            return self._require_access(path)
-        if (kind.exists and not path.exists()) or (path.is_dir() if kind.file_okay else path.is_file()):
+        if kind.exists and not mode:
+            raise CommandError(f"{path} does not exist")
+        if mode and not (kind.dir_okay if stat.S_ISDIR(mode) else kind.file_okay):
             raise CommandError(f"{path} is not a {'file' if kind.file_okay else 'directory'}")
-        if kind.file_okay and not path.parent.is_dir():
-            raise CommandError(f"the directory {path.parent} does not exist")
-        copy = self._copy_of(path)
-        self._create(copy.parent if kind.file_okay else copy)
-        if not kind.file_okay:
-            self._directories.append(path)
-        elif path not in self._outputs and not copy.exists():
-            digest = self._copy_in(path) if kind.exists or (path.is_file() and not _is_stream(path)) else None
-            if is_output:
-                self._outputs[path] = digest
-        return copy
+        if kind.exists and kind.file_okay and not stat.S_ISDIR(mode):
+            if stat.S_ISREG(mode) and self._may("-r", path):
+                return path
+            self._copy_in(path)
+        elif not kind.dir_okay:
+            if not has_parent or not (mode or os.access(path.parent, os.W_OK)):
+                raise CommandError(f"{path} cannot be written, because its directory is missing or read-only")
+            self._copy_of(path).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._outputs[path] = self._copy_in(path) if stat.S_ISREG(mode) else None
+            if mode and not stat.S_ISREG(mode):
+                self._streams.add(path)
+        elif kind.writable and not kind.exists:
+            self._create_directory(path)
+        else:
+            return self._require_access(path)
+        return self._copy_of(path)
 
     def release(self) -> None:
         """Give the copies to the service's user. From now on, root must distrust them."""
@@ -64,42 +80,31 @@ class Handover:
                 os.chown(Path(directory, name), self._user.pw_uid, self._user.pw_gid)
 
     def collect(self) -> None:
-        """Copy each new or changed output to its real place. Raises `CommandError` and `OSError`."""
-        for path, digest in self._outputs.items():
-            if (content := self._read_copy(path)) is not None and hashlib.sha256(content).digest() != digest:
-                self._deliver(path, content)
+        """Copy each new or changed output to its real place. Raises `CommandError`."""
+        documents, problems = [], []
         for directory in self._directories:
             with suppress(FileNotFoundError):
                 names = os.listdir(descriptor := self._open_copy(directory, os.O_DIRECTORY))  # noqa: PTH208
                 os.close(descriptor)
-                for path in (directory / name for name in sorted(names) if _DOCUMENT.fullmatch(name)):
-                    self._add_document(path)
-
-    def _add_document(self, path: Path) -> None:
-        if (content := self._read_copy(path)) is None:
-            return
-        if os.path.lexists(path):
-            if self._is_controlled_by_service(path) or not path.is_file() or path.read_bytes() != content:
-                raise CommandError(f"{path} was not written, because it exists: choose another directory")
-            return
-        for directory in reversed(path.parents):
-            if not os.path.lexists(directory):
-                directory.mkdir(mode=0o700)
-                os.lchown(directory, *_find_administrator())
-        self._deliver(path, content)
+                documents += [directory / name for name in sorted(names) if _DOCUMENT.fullmatch(name)]
+        for path in (*self._outputs, *documents):
+            try:
+                self._deliver(path)
+            except (CommandError, OSError) as error:
+                problems.append(f"{path} was not written after all: {getattr(error, 'strerror', error)}")
+        if problems:
+            raise CommandError("\n".join(problems))
 
     def _copy_of(self, path: Path) -> Path:
         return self._stage / path.relative_to(path.anchor)
 
-    def _create(self, directory: Path) -> None:
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-
     def _copy_in(self, path: Path) -> bytes:
         with path.open("rb") as file:
             content = self._read(file, path)
-        self._copy_of(path).touch(mode=0o600)
-        self._copy_of(path).write_bytes(content)
-        return hashlib.sha256(content).digest()
+        (copy := self._copy_of(path)).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        copy.touch(mode=0o600)
+        copy.write_bytes(content)
+        return content
 
     def _read(self, file: BinaryIO, path: Path) -> bytes:
         content = bytearray()
@@ -109,111 +114,113 @@ class Handover:
                 raise CommandError(f"{path} is too large to be copied: {self._advice}")
         return bytes(content)
 
+    def _create_directory(self, path: Path) -> None:
+        for directory in (*reversed(path.parents), path):
+            if not self._find_mode(directory):
+                directory.mkdir(mode=0o700)
+                with suppress(PermissionError):  # The file system of a USB stick may have no owners.
+                    os.lchown(directory, *_find_administrator())
+        if not os.access(path, os.W_OK):
+            raise CommandError(f"{path} is read-only")
+        self._copy_of(path).mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._directories.append(path)
+
+    def _require_access(self, path: Path) -> Path:
+        nearest = next(each for each in (path, *path.parents) if os.path.lexists(each))
+        if not self._may("-r" if nearest == path else "-w", nearest):
+            raise CommandError(f"the cluster cannot use {path}: {self._advice}")
+        return path
+
     def _open_copy(self, path: Path, flags: int = 0) -> int:
         """Open a copy without following a link in any part of its path, and without waiting for a FIFO."""
         descriptor = os.open(self._stage, os.O_DIRECTORY | os.O_NOFOLLOW)
         for index, name in enumerate(path.parts[1:], start=2):
-            kind = flags if index == len(path.parts) else os.O_DIRECTORY
-            parent = descriptor
+            kind, parent = flags if index == len(path.parts) else os.O_DIRECTORY, descriptor
             try:
                 descriptor = os.open(name, kind | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent)
             except FileNotFoundError:
                 raise
             except OSError:
-                raise _tampered(path) from None
+                raise _tampered() from None
             finally:
                 os.close(parent)
         return descriptor
 
-    def _read_copy(self, path: Path) -> bytes | None:
+    def _deliver(self, path: Path) -> None:
         try:
             descriptor = self._open_copy(path)
         except FileNotFoundError:
-            return None
+            return
         status = os.fstat(descriptor)
         if not stat.S_ISREG(status.st_mode) or status.st_uid != self._user.pw_uid:
             os.close(descriptor)
-            raise _tampered(path)
-        with os.fdopen(descriptor, "rb") as file:
-            return self._read(file, path)
-
-    def _deliver(self, path: Path, content: bytes) -> None:
-        if self._is_controlled_by_service(path):  # It has claimed the name meanwhile, which is possible in /tmp.
-            raise _tampered(path)
-        if _is_stream(path):
-            with os.fdopen(os.open(path, os.O_WRONLY | os.O_APPEND), "wb") as stream:
+            raise _tampered()
+        with os.fdopen(descriptor, "rb") as copy:
+            content = self._read(copy, path)
+        if path in self._streams:
+            with path.open("ab") as stream:
                 stream.write(content)
-            return
-        try:
-            descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=".cluster-")
-            try:
-                with os.fdopen(descriptor, "wb") as file:
-                    with suppress(PermissionError):  # A USB stick's file system may have no owners.
-                        os.fchown(descriptor, *_find_administrator())
-                    file.write(content)
-                    file.flush()
-                    os.fsync(descriptor)
-                Path(temporary).replace(path)
-            finally:
-                Path(temporary).unlink(missing_ok=True)
-        except OSError as error:
-            raise CommandError(f"{path} was not written after all: {error.strerror}") from None
+        elif path not in self._outputs and (mode := self._find_mode(path)):
+            # The command has chosen this name, and may be captured.
+            if not stat.S_ISREG(mode) or path.read_bytes() != content:
+                raise CommandError("another file has this name, so delete it or choose another directory")
+        elif content != self._outputs.get(path):
+            _replace(path, content)
 
-    def _is_controlled_by_service(self, path: Path) -> bool:
-        """Return whether the service can decide where ``path`` leads. Root must then leave the path alone."""
-        place, rest, links = Path("/"), list(path.parts[1:]), 0
+    def _find_mode(self, path: Path) -> int:
+        """Return the ``st_mode`` of what ``path`` leads to, or 0 if it is missing. Raises `_ServicePath`.
+
+        The service can still take a name that is missing, as in /tmp, so root may only rename a file to that name.
+        """
+        if _DESCRIPTOR.fullmatch(str(path)):
+            return stat.S_IFIFO if path.exists() else 0
+        place, rest, links, mode = Path("/"), list(path.parts[1:]), 0, stat.S_IFDIR
         while rest:
             place = Path(os.path.normpath(place / rest.pop(0)))
             try:
-                status = place.lstat()
+                mode = (status := place.lstat()).st_mode
             except (FileNotFoundError, NotADirectoryError):
-                return False
-            if status.st_uid == self._user.pw_uid:
-                return True
-            if stat.S_ISLNK(status.st_mode):
+                return 0
+            # In a sticky directory, nobody can replace another user's file.
+            is_shared = stat.S_ISDIR(mode) and mode & (stat.S_IWGRP | stat.S_IWOTH) and not mode & stat.S_ISVTX
+            if status.st_uid == self._user.pw_uid or (is_shared and self._may("-w", place)):
+                raise _ServicePath(f"{place} is under the control of the service")
+            if stat.S_ISLNK(mode):
                 if (links := links + 1) > _LINKS_MAX:
                     raise CommandError(f"{path} is a loop of symbolic links")
-                place, rest = place.parent, [*place.readlink().parts, *rest]
-            elif stat.S_ISDIR(status.st_mode) and not status.st_mode & stat.S_ISVTX:
-                if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and self._may("-w", place):
-                    return True
-        return False
+                place, rest, mode = place.parent, [*place.readlink().parts, *rest], stat.S_IFDIR
+        return mode
 
     def _may(self, test: str, path: Path) -> bool:
-        if _is_stream(path) and not path.is_dir():
-            return False
-        user = self._user
-        identity = {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": list_groups(user)}
-        return subprocess.call(["/usr/bin/test", test, path], **identity) == 0  # type: ignore[arg-type]  # noqa: S603
-
-    def _require_access(self, path: Path) -> Path:
-        nearest = next(each for each in (path, *path.parents) if each.exists())
-        if not self._may("-x" if nearest == path else "-w", nearest):
-            raise CommandError(f"the cluster cannot use the directory {path}: {self._advice}")
-        return path
-
-    @property
-    def _advice(self) -> str:
-        return f"choose a place that belongs to its user, {self._user.pw_name}, such as {self._user.pw_dir}"
+        return subprocess.call(["/usr/bin/test", test, path], **as_user(self._user)) == 0  # noqa: S603
 
 
-def list_groups(user: pwd.struct_passwd) -> list[int]:
-    """Return the IDs of all groups of a user."""
-    return os.getgrouplist(user.pw_name, user.pw_gid)
+def as_user(user: pwd.struct_passwd) -> dict[str, Any]:
+    """Return the arguments with which `subprocess` starts a process as ``user``."""
+    return {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": os.getgrouplist(user.pw_name, user.pw_gid)}
 
 
-def _is_stream(path: Path) -> bool:
-    """Return whether ``path`` is a pipe or a device. /dev/stdout is one even if it leads to a regular file."""
-    is_descriptor = re.fullmatch(r"/dev/std(in|out|err)|/(dev|proc/self)/fd/\d+", str(path))
-    return bool(is_descriptor) or path.is_fifo() or path.is_char_device()
+def _replace(path: Path, content: bytes) -> None:
+    """Write a private file of the administrator's, without following a link at ``path``."""
+    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=".cluster-")
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            with suppress(PermissionError):
+                os.fchown(descriptor, *_find_administrator())
+            file.write(content)
+            file.flush()
+            os.fsync(descriptor)
+        Path(temporary).replace(path)
+    finally:
+        Path(temporary).unlink(missing_ok=True)
 
 
 def _find_administrator() -> tuple[int, int]:
     return int(os.environ.get("SUDO_UID", os.getuid())), int(os.environ.get("SUDO_GID", os.getgid()))
 
 
-def _tampered(path: Path) -> CommandError:
+def _tampered() -> CommandError:
     return CommandError(
-        f"{path} was not written, because a process of the service has put something else in its place: treat the"
-        " service as compromised, and see docs/how-to/incident-response.md"
+        "a process of the service has tampered with the command's output, so see"
+        " docs/how-to/incident-response.md#stop-a-captured-process"
     )

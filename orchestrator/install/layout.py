@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+from orchestrator.supervisor.unit import PACKAGED_UNIT
+
 PROGRAM = Path("/usr/lib/interbank")
 """The virtual environment, which belongs to root."""
 COMMAND = Path("/usr/sbin/cluster")
@@ -9,6 +11,6 @@ USER = "payments"
 HOME = Path("/srv/payments")
 DIRECTORY = HOME / "cluster"
 """The cluster's directory, or a symbolic link to it if the cluster is older than the package."""
-UNIT = "payments"
-UNIT_FILE = Path(f"/usr/lib/systemd/system/{UNIT}.service")
+UNIT_FILE = PACKAGED_UNIT
+UNIT = UNIT_FILE.stem
 SITE = Path("/etc/nginx/conf.d/payments.conf")

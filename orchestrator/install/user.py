@@ -13,20 +13,22 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+import click
+
 from nodes.common.errors import CommandError
 from orchestrator.config.paths import CONFIG_NAME
 from orchestrator.install import layout, service
 from orchestrator.install.command_line import CommandLine
-from orchestrator.install.handover import Handover, list_groups
+from orchestrator.install.handover import Handover, as_user
 
 STAGE_VARIABLE = "_CLUSTER_STAGE"
 """Tells the command where the copies of the administrator's files are."""
 ROOT_VARIABLE = "_CLUSTER_ROOT_FD"
-"""Tells the command the file descriptor of `service.root`."""
+"""Tells the command the file descriptor of `unit.root`."""
 _MEMORY = Path("/run")
 _KEPT = re.compile(
     r"CLUSTER_(?!HOME$).*|_CLUSTER_COMPLETE|COMP_.*|(COLOR)?TERM|NO_COLOR|COLUMNS|LINES|LANG(UAGE)?|LC_.*|TZ"
-    r"|AWS_.*|(?i:(https?|no)_proxy)"
+    r"|TMPDIR|AWS_.*|(?i:(https?|no)_proxy)"
 )
 
 
@@ -40,8 +42,8 @@ def run_as_user(
     """Run `cluster` with ``arguments`` as the service's user, on the installed cluster, and wait for it.
 
     The command shares this process's terminal, unless ``input`` replaces its stdin, or ``capture`` collects its
-    stdout and stderr as text. The files in ``arguments`` are handed over, and `up`, `down` and `restart` go through
-    systemd. ``has_stopped`` tells `down` that the caller has just stopped the unit.
+    stdout and stderr as text. The files in ``arguments`` are handed over, and `up`, `down` and `restart` go
+    through systemd. ``has_stopped`` tells `down` that the caller has just stopped the unit.
 
     A failure of the command is only reported in ``returncode``. Raises `CommandError` if a file is unusable.
     """
@@ -52,12 +54,12 @@ def run_as_user(
         (stage := outer / "files").mkdir(mode=0o700)
         handover = Handover(stage, user)
         for parameter, kind, word in list(line.list_paths()):
-            line.replace(parameter, word, str(handover.lend(word, kind)))
+            line.replace(parameter, word, str(lent := handover.lend(word, kind)))
+            if line.name == "certs sign" and lent.is_relative_to(stage):  # It writes next to the request.
+                handover.lend(f"{word.removesuffix('.csr')}.crt", click.Path(dir_okay=False))
         handover.release()
         outer.chmod(0o711)
-        environment = _make_environment(user) | {STAGE_VARIABLE: str(stage)}
         ours, theirs = map(stack.enter_context, socket.socketpair(type=socket.SOCK_SEQPACKET))
-        descriptors = [theirs.fileno()] if line.name in ("up", "down", "restart") else []
         process = subprocess.Popen(  # noqa: S603 - this program
             [sys.executable, "-I", "-m", "orchestrator.install", *line.words],
             stdin=None if input is None else subprocess.PIPE,
@@ -65,21 +67,19 @@ def run_as_user(
             stderr=subprocess.PIPE if capture else None,
             encoding="utf-8",
             errors="replace",
-            user=user.pw_uid,
-            group=user.pw_gid,
-            extra_groups=list_groups(user),
             umask=0o077,
             cwd="/",
-            env=environment | {ROOT_VARIABLE: str(descriptor) for descriptor in descriptors},
-            pass_fds=descriptors,
+            env=_make_environment(user) | {STAGE_VARIABLE: str(stage), ROOT_VARIABLE: str(theirs.fileno())},
+            pass_fds=[theirs.fileno()],
+            **as_user(user),
         )
         theirs.close()
-        threading.Thread(target=service.answer, args=[ours], kwargs={"has_stopped": has_stopped}, daemon=True).start()
+        threading.Thread(target=service.answer, args=(ours, has_stopped), daemon=True).start()
         with process, _leaving_signals_to(process):
             stdout, stderr = process.communicate(input)
             handover.collect()
     code = process.returncode
-    return subprocess.CompletedProcess(arguments, code if code >= 0 else 128 - code, stdout, stderr)  # type: ignore[arg-type]
+    return subprocess.CompletedProcess(line.words, code if code >= 0 else 128 - code, stdout, stderr)
 
 
 def find_user() -> pwd.struct_passwd:

@@ -8,4 +8,5 @@ Three helper processes do the work that the daemon must not do itself. `health_c
 the inspector (`inspections`) checks the settings, the public URLs and the disks, and the proxy of a test cluster
 applies the faults that `fault_leases` tracks. Every other command talks to the daemon through the control socket
 (`nodes.control`), and `lifecycle.down` stops the daemon. `alerts` tells a person about the problems in the status.
+If the cluster has a systemd `unit`, only systemd starts the daemon.
 """

@@ -18,7 +18,7 @@ import pytest
 from nodes.rpc.context import PASSKEY_CREDENTIAL_KEY
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
-from orchestrator.deploy import host as deploy_host
+from orchestrator.supervisor.unit import find_unit
 from tests.support import camt
 from tests.support.authenticator import Authenticator
 from tests.support.nginx import adapt_site, running_nginx
@@ -261,10 +261,10 @@ def test_systemd_accepts_the_unit_even_in_a_directory_with_an_awkward_name(tmp_p
 
 def test_an_installed_unit_is_recognized_by_its_directory(tmp_path, monkeypatch):
     call(tmp_path, *INIT, "100% campus").check_returncode()
-    monkeypatch.setattr(deploy_host, "UNIT_DIRECTORY", tmp_path / "100% campus/host")
-    assert deploy_host.find_installed_unit(ClusterFolder(tmp_path / "100% campus")) == "payments"
+    monkeypatch.setattr("orchestrator.supervisor.unit.UNIT_DIRECTORY", tmp_path / "100% campus/host")
+    assert find_unit(ClusterFolder(tmp_path / "100% campus")) == "payments"
     assert (tmp_path / "100% campus/host/payments.service").stat().st_mode & 0o004, "root's copy must be readable"
-    assert not deploy_host.find_installed_unit(ClusterFolder(tmp_path))
+    assert not find_unit(ClusterFolder(tmp_path))
 
 
 @pytest.mark.ci

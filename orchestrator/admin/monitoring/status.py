@@ -40,6 +40,7 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import render_table
 from orchestrator.output.errors import AUDIT_FAILED
 from orchestrator.output.formats import pluralize
+from orchestrator.supervisor.unit import name_command
 
 GATEWAY_DOWN = 1
 BANK_DOWN = 2
@@ -190,9 +191,9 @@ def hint(nodes: Nodes) -> str:
         # If the gateway refuses every bank, its own database is the likelier fault.
         is_only_banks = lost < {node.node for node in nodes if node.role == "bank"}
         if is_only_banks and any(node.role == "gateway" and node.is_ready for node in nodes):
-            return f"cluster recover {min(lost)}"
-        return "cluster down && cluster recover"
-    return f"cluster {next(_hints(nodes))}"
+            return f"{name_command()} recover {min(lost)}"
+        return f"{name_command()} down && {name_command()} recover"
+    return f"{name_command()} {next(_hints(nodes))}"
 
 
 def _hints(nodes: Nodes) -> Iterator[str]:

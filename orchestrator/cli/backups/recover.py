@@ -27,6 +27,7 @@ from orchestrator.cli.options import (
 )
 from orchestrator.config.paths import COMMIT_LOG, ClusterFolder
 from orchestrator.output.console import print_result
+from orchestrator.supervisor.unit import find_unit
 
 if TYPE_CHECKING:
     from nodes.recovery.options import RecoveryOptions
@@ -127,7 +128,6 @@ def recover(ctx: click.Context, /, *, bank: str | None, is_rehearsal: bool, file
     """
     from orchestrator.backup.recover_cluster import recover_cluster, rehearse
     from orchestrator.backup.rehearsal import is_scheduled, rehearse_and_record
-    from orchestrator.deploy.host import find_installed_unit
 
     options = read_options(values, is_rehearsal=is_rehearsal)
     if (bank or is_rehearsal) and (options.dry_run or options.to_us is not None):
@@ -149,9 +149,7 @@ def recover(ctx: click.Context, /, *, bank: str | None, is_rehearsal: bool, file
     print_recovery(result, values["output"], dry_run=options.dry_run, is_rehearsal=is_rehearsal)
     if is_rehearsal or options.dry_run:
         return
-    if folder.recovered.exists() and (unit := find_installed_unit(folder)):
-        _announce(f"systemd leaves the start to you. Run `cluster up`, and then `sudo systemctl restart {unit}`.")
-    if options.keys and not (folder.root / "host").exists():
+    if options.keys and not (folder.root / "host").exists() and not find_unit(folder):
         _announce("If this server needs the systemd unit and the nginx site, run `cluster export host`.")
 
 

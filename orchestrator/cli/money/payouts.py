@@ -26,7 +26,7 @@ _RESOLUTIONS = "put-back", "paid-by-hand", "bank-paid", "bank-did-not-pay"
 _out_option = click.option(
     "--out",
     "directory",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=click.Path(file_okay=False, writable=True, path_type=Path),
     required=True,
     metavar="DIR",
     help="The directory for the pain.001 file and the spreadsheet, which only you will be able to read.",

@@ -53,6 +53,7 @@ from orchestrator.pki.certificates import (
     review_hmac_keys,
 )
 from orchestrator.pki.revocation import require_current_trust
+from orchestrator.supervisor import unit
 from orchestrator.supervisor.activity import Activity, read_cpu
 from orchestrator.supervisor.daemon import EventListener, supervise
 from orchestrator.supervisor.fingerprint import PROGRAM_CHANGED, has_program_changed
@@ -65,6 +66,9 @@ from orchestrator.supervisor.postmaster import find_programs
 from orchestrator.supervisor.process import child_environment, module_command, open_output
 
 _DAEMON_START_TIMEOUT_S = 15.0
+_SERVICE_START_TIMEOUT_S = 60.0
+"""The service checks the databases again before it starts the daemon."""
+_SERVICE_POLL_S = 0.2
 _PORT_RELEASE_TIMEOUT_S = 1.5
 """The nodes of a killed daemon may still be exiting."""
 _RELOAD_DELAY_S = 0.5
@@ -121,9 +125,9 @@ def run_in_foreground(
         if config.folder.recovered.exists():
             _notify(
                 "The cluster was not started, because it has been recovered, and a start makes that final."
-                f" Run `cluster up` by hand, or delete {config.folder.recovered}, and then restart this service."
+                f" Run `cluster up`, or delete {config.folder.recovered} and restart this service."
             )
-            return False  # After an error, the service would keep restarting, and would stop that `cluster up`.
+            return False  # After an error, the service would keep restarting.
         if _is_up_after_transition(config.folder, timeout_s):
             raise CommandError("the cluster is already running in the background; run `cluster down` to stop it")
         plan = prepare(config, _notify)
@@ -264,6 +268,8 @@ def join_or_start(
     ``get_plan`` is called under the cluster lock, and only if no daemon is running. If ``lifeline_fd`` is given, a
     new daemon stops when that pipe is closed. Raises `CommandError`, and any error from ``get_plan``, in which
     case nothing is started.
+
+    This is the only place that starts a daemon in the background. If the cluster has a unit, systemd starts it.
     """
     deadline_s = time.monotonic() + timeout_s
     if is_responding(folder.control_socket):
@@ -275,8 +281,31 @@ def join_or_start(
         plan = get_plan()
         failpoint("up.start.after-prepare")
         _require_ports(plan.nodes)
-        _start_daemon(plan, lifeline_fd)
-        return True
+        if not (service := unit.find_unit(folder)):
+            _start_daemon(plan, lifeline_fd)
+            return True
+    _start_service(folder, service, timeout_s)  # The service needs the cluster lock.
+    return True
+
+
+def _start_service(folder: ClusterFolder, service: str, timeout_s: float) -> None:
+    """Have systemd start the daemon, and return when the daemon responds."""
+    if not unit.can_control(service):
+        raise CommandError(
+            f"the cluster is ready, but only systemd may start it: run `sudo systemctl start {service}`"
+        )
+    unit.ask("start")
+    started_s, log = time.monotonic(), f"see `sudo journalctl -u {service} -n 30`"
+    while True:
+        with suppress(SupervisorTimeout):
+            if is_responding(folder.control_socket):
+                return
+        if (state := unit.read_state(service)) != "active":
+            retry = "; systemd keeps trying until you run `cluster down`" if state == "activating" else ""
+            raise CommandError(f"the service {service} has failed to start: {log}{retry}")
+        if time.monotonic() >= started_s + timeout_s + _SERVICE_START_TIMEOUT_S:
+            raise CommandError(f"the service {service} is running, but its supervisor does not respond: {log}")
+        time.sleep(_SERVICE_POLL_S)
 
 
 def _is_up_after_transition(folder: ClusterFolder, timeout_s: float) -> bool:
