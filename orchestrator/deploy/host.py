@@ -54,7 +54,6 @@ def _render_unit(config: ClusterConfig) -> bytes:
         "supervisor.service",
         user=folder.config.stat().st_uid,
         directory=directory.replace("%", "%%"),
-        down=command_line(*program, "down", "--file", folder.config_name),
         up=command_line(*program, "up", "--foreground", "--file", folder.config_name),
     )
 

@@ -32,7 +32,9 @@ class CommandLine:
             while command:
                 context = click.Context(command, context, **command.context_settings)
                 values, rest, _ = command.make_parser(context).parse_args(rest)
-                given = {name: value for name, value in values.items() if isinstance(value, str | tuple | list | bool)}
+                given = {
+                    name: value for name, value in values.items() if isinstance(value, str | tuple | list | bool)
+                }
                 if (option := command.get_help_option(context)) and option.name in given:
                     return
                 if not isinstance(command, click.Group) or not rest:
@@ -48,7 +50,12 @@ class CommandLine:
         for parameter in self._parameters:
             kinds = getattr(parameter.type, "types", [parameter.type])
             value = self.values.get(parameter.name or "")
-            if value is None and isinstance(kind := parameter.type, click.Path) and kind.writable and not kind.exists:
+            if (
+                value is None
+                and isinstance(kind := parameter.type, click.Path)
+                and kind.writable
+                and not kind.exists
+            ):
                 value = self._add_default(parameter)
             for index, word in enumerate(_flatten(value)):
                 if isinstance(kind := kinds[index % len(kinds)], click.Path):

@@ -70,12 +70,6 @@ def started(command, folder):
             process.terminate()
 
 
-def read_commands(folder):
-    """Return the unit's commands ExecStartPre and ExecStart."""
-    unit = (folder / "host/payments.service").read_text()
-    return [shlex.split(line) for line in re.findall(r"^ExecStart(?:Pre)?=-?(.*)", unit, re.MULTILINE)]
-
-
 @pytest.fixture(scope="module")
 def host(tmp_path_factory):
     require_programs("nginx")
@@ -268,16 +262,16 @@ def test_an_installed_unit_is_recognized_by_its_directory(tmp_path, monkeypatch)
 
 
 @pytest.mark.ci
-def test_the_units_commands_take_over_a_running_cluster_and_restart_a_killed_one(tmp_path):
+def test_the_units_command_exits_so_that_systemd_restarts_it_after_a_kill_but_not_after_down(tmp_path):
     call(tmp_path, *INIT, "--offsite=none").check_returncode()
-    before, start = read_commands(tmp_path)
     try:
         call(tmp_path, "up").check_returncode()
         call(tmp_path, "keys", "save", "keys").check_returncode()
+        call(tmp_path, "down").check_returncode()
         unit = (tmp_path / "host/payments.service").read_text()
+        start = shlex.split(re.search(r"^ExecStart=(.*)", unit, re.MULTILINE)[1])
         restart_code = int(re.search(r"^RestartForceExitStatus=(\d+)", unit, re.MULTILINE)[1])
         for stop, code in (signal.SIGKILL, -signal.SIGKILL), (signal.SIGTERM, restart_code), (None, 0):
-            subprocess.run(before, cwd=tmp_path, check=False)
             with started(start, tmp_path) as supervisor:
                 wait_until(lambda: call(tmp_path, "status").returncode == 0, "the cluster is ready")
                 if stop:
