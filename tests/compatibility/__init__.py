@@ -8,7 +8,7 @@
     sqlite/ postgresql/      its databases: the files, and the dumps after a move to PostgreSQL
     outbox.db.gz             an outbox with a committed payment, and one whose outcome is unknown
     recovery/                its commit log and its backups, without private keys
-    responses.json.gz        what its HTTP API responded, by path, and the ids and API keys that the test needs
+    responses.json.gz        its HTTP API's responses by path, the facts of `treasury`, and ids and API keys
 """
 
 from pathlib import Path

@@ -1,6 +1,7 @@
 """Comparisons of a restored cluster with what its release recorded."""
 
 from interbank.v1 import feed_pb2, feed_pb2_grpc
+from tests.compatibility import treasury
 from tests.compatibility.recording import deposit_statement, log_in, undo_sale
 
 
@@ -36,6 +37,14 @@ def assert_closed_loop_continues(cluster, till):
         report = feed_pb2_grpc.FeedServiceStub(channel).GetDailySales(always, metadata=session)
     [takings] = [row for row in report.takings if row.till_id]
     assert (takings.till_name, takings.sales.amount_minor, takings.refunds.amount_minor) == ("Till", "30", "30")
+
+
+def assert_has_treasury(cluster, recorded, *, is_whole=True):
+    """Compare with ``recorded``, which is None for a release before 3.2."""
+    if recorded:
+        found = treasury.observe(cluster, is_whole=is_whole)
+        for name in recorded if is_whole else found:
+            assert only_fields_of(recorded[name], found[name]) == recorded[name], name
 
 
 def assert_passes_audit(cluster):

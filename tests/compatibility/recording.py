@@ -36,12 +36,14 @@ from interbank.v1 import (
     proposal_pb2,
     proposal_pb2_grpc,
 )
+from nodes.common.files import atomic_write
 from nodes.core.closed_loop.top_up import reference_of
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.supervisor.postmaster import find_programs
+from tests.compatibility import treasury
 from tests.support import camt
 from tests.support.authenticator import Authenticator
 from tests.support.cluster_files import set_database
@@ -53,19 +55,28 @@ from tests.support.postgres import CLUSTER_ID, PASSWORD, Postgres
 from tests.support.running_cluster import ROOT, RunningCluster
 
 NODES = "gateway", *BANKS, "api"
-RENT = {"payer_account": "alice@ICICI", "payee_account": "bob@HDFC", "amount_minor": "125", "currency": "INR"}
-PAYMENT_FILE = b"payer,payee,amount,currency,end_to_end_id\nalice@ICICI,bob@HDFC,0.20,INR,INV-18\n"
+RENT = {"payer_account": "alice@ICICI", "payee_account": "bob@HDFC", "amount_minor": "125"}
+CURRENCY = "EUR"
+"""Only payouts in euros have a file. The recordings up to 3.1 are in rupees."""
 STATEMENT = camt.file_of(
     camt.entry(camt.detail(reference_of("alice@HDFC"))), camt.entry(camt.detail("lunch money"))
-).replace(b"EUR", b"INR")
+)
 """A bank statement with one transfer for alice, and one that matches nobody."""
 _SALE_ID = UUID("7a815f42-e70c-4aa3-993f-28bffc2dbd0f")
 _YEAR_2200_US = 7_258_118_400_000_000
 _RECOVERY_FILES = "backups/**/*", "commit-log/**/*", "logs/commit-log.head"
 
 
-def pay(customer: Customer, key: str):
-    body = RENT | {"memo": "café", "end_to_end_id": "INV-17"}
+def currency_of(cluster: RunningCluster) -> str:
+    return load_config(cluster.folder / "cluster.yaml").currency
+
+
+def payment_file(currency: str) -> bytes:
+    return f"payer,payee,amount,currency,end_to_end_id\nalice@ICICI,bob@HDFC,0.20,{currency},INV-18\n".encode()
+
+
+def pay(customer: Customer, key: str, currency: str):
+    body = RENT | {"currency": currency, "memo": "café", "end_to_end_id": "INV-17"}
     return customer.post("/v1/payments", json=body, headers={"Idempotency-Key": key}).raise_for_status()
 
 
@@ -115,16 +126,18 @@ def _with_opening_balances(users: dict) -> dict:
 
 
 def _with_closed_loop(cluster_yaml: str) -> str:
-    """Give HDFC a real account for top-ups, and require a second approver."""
+    """Give HDFC a real account for top-ups, require a second approver, and name a mail server that is down."""
     account = f"    iban: {camt.IBAN}\n    account_holder: Student Union\n    top_up_text: Pay cash at the desk.\n"
-    return cluster_yaml.replace("  HDFC:\n", f"  HDFC:\n{account}") + "second_approver: true\n"
+    mail = "mail:\n  server: localhost:1\n  sender: pay@campus.example\n"
+    settings = f"second_approver: true\ncurrency: {CURRENCY}\n{mail}"
+    return cluster_yaml.replace("  HDFC:\n", f"  HDFC:\n{account}") + settings
 
 
 def _make_history(cluster: RunningCluster) -> dict:
     """Fill the databases and the outbox, and stop the cluster. Return bob's responses by path."""
     folder = ClusterFolder(cluster.folder)
-    write_history(folder.state)
-    stopped, still_open = InProcessCluster(folder.state), authorization(10, _YEAR_2200_US)
+    write_history(folder.state, CURRENCY)
+    stopped, still_open = InProcessCluster(folder.state, CURRENCY), authorization(10, _YEAR_2200_US, CURRENCY)
     assert stopped.submit(still_open).decision.is_committed
     stopped.stop()
     _go_back(cluster)
@@ -133,14 +146,14 @@ def _make_history(cluster: RunningCluster) -> dict:
         assert alice.log_in()
         assert bob.log_in()
         endpoint = bob.register("http://127.0.0.1:9/")
-        pay(alice, "rent")
+        pay(alice, "rent", CURRENCY)
         bob.attempts(endpoint, 1)
         bob.call("PATCH", endpoint["path"], enabled=False)  # or its responses would change with every retry
-        assert client.pay_file(PAYMENT_FILE, "wages").outcomes[0].outcome == "committed"
+        assert client.pay_file(payment_file(CURRENCY), "wages").outcomes[0].outcome == "committed"
         outbox = Outbox(folder.outbox)
         for key in "known", "unknown":
             request = interbank.PaymentOrder.create(
-                "alice@ICICI", "bob@HDFC", "0.10", "INR", idempotency_key=key, end_to_end_id=key
+                "alice@ICICI", "bob@HDFC", "0.10", CURRENCY, idempotency_key=key, end_to_end_id=key
             )
             outbox.mark_sent(item := outbox.save("alice", request))
             assert client.pay_many([request])[0].outcome == "committed"
@@ -148,18 +161,21 @@ def _make_history(cluster: RunningCluster) -> dict:
                 outbox.settle(item, OutboxState.COMMITTED, "")
         cluster.run("user", "set", "bob", "--display-name", "Bob Müller", "--contact", "bob@campus.example")
         cluster.run("user", "add", "desk", "--invite", "--account", "HDFC", "--merchant", "Desk", "--cashier")
+        assert len(deposit_statement(cluster)["credited"]) == 1
+        treasury.write_before_backup(cluster)
         cluster.run("backup", "backups/full")
         cluster.run("user", "add", "frank", "--invite", "--account", "HDFC", "--display-name", "Frank Öztürk")
         checkout = _make_checkout(cluster, client) | {"till": _pair_till(cluster)}
         _sell(cluster, checkout["till"], client)
         assert undo_sale(cluster, checkout["till"]).outcome == payment_pb2.OUTCOME_COMMITTED
-        assert len(deposit_statement(cluster)["credited"]) == 1
-        mistake = client.pay("alice@ICICI", "bob@HDFC", "0.10", "INR")
+        treasury.write_after_backup(cluster)
+        mistake = client.pay("alice@ICICI", "bob@HDFC", "0.10", CURRENCY)
         cluster.run("payment", "refund", mistake.transaction_id, "--reason", "wrong stall", "--by", "dave")
         _add_passkey(cluster, "charlie")
         _propose_deposit(cluster)
         paths = "/v1/payments?limit=100", "/v1/balances", "/v1/events?limit=100", ENDPOINTS
         responses = {path: bob.call("GET", path) for path in paths}
+    responses["treasury"] = treasury.observe(cluster, is_whole=True)
     cluster.run("down")
     return responses | {"open_authorization": str(UUID(bytes=still_open.payment_id)), "checkout": checkout}
 
@@ -182,14 +198,14 @@ def _make_checkout(cluster: RunningCluster, alice: interbank.Client) -> dict:
             keys[name] = shop.create_api_key(name, ["read", "charge"], password="shop123")
             terms = interbank.MandateTerms(per_charge_minor=5, per_period_minor=100, period="month")
             request = shop.create_payment_request(
-                "shop@HDFC", "0.10", "INR", idempotency_key=name, metadata={"plan": "café"}, mandate=terms
+                "shop@HDFC", "0.10", CURRENCY, idempotency_key=name, metadata={"plan": "café"}, mandate=terms
             )
             alice.approve(request.url, "alice@ICICI", grants_mandate=True)
             mandates[name] = shop.payment_request(name).mandate_id
-        assert shop.charge(mandates["active"], "0.05", "INR", idempotency_key="charge").outcome == "committed"
+        assert shop.charge(mandates["active"], "0.05", CURRENCY, idempotency_key="charge").outcome == "committed"
         alice.revoke_mandate(mandates["revoked"])
         shop.revoke_api_key(keys["revoked"].key.id)
-        shop.create_payment_request("shop@HDFC", "0.10", "INR", idempotency_key="cancelled")
+        shop.create_payment_request("shop@HDFC", "0.10", CURRENCY, idempotency_key="cancelled")
         shop.cancel_payment_request("cancelled")
     return {
         "api_keys": {name: key.secret for name, key in keys.items()},
@@ -224,7 +240,7 @@ def _pair_till(cluster: RunningCluster) -> str:
 def _sell(cluster: RunningCluster, till: str, alice: interbank.Client) -> None:
     address, certs = f"localhost:{cluster.gateway_port}", cluster.folder / "certs"
     with interbank.Client(address, certs=certs, name="shell", api_key=till) as phone:
-        sale = phone.create_payment_request("shop@HDFC", "0.30", "INR", idempotency_key=_SALE_ID)
+        sale = phone.create_payment_request("shop@HDFC", "0.30", CURRENCY, idempotency_key=_SALE_ID)
     assert alice.approve(sale.url, "alice@ICICI").outcome == "committed"
 
 
@@ -237,7 +253,7 @@ def undo_sale(cluster: RunningCluster, till: str) -> checkout_pb2.UndoSaleRespon
 
 def deposit_statement(cluster: RunningCluster) -> dict:
     """Import `STATEMENT`, and return the command's report."""
-    (cluster.folder / "statement.xml").write_bytes(STATEMENT)
+    (cluster.folder / "statement.xml").write_bytes(STATEMENT.replace(b"EUR", currency_of(cluster).encode()))
     return cluster.report("account", "deposit-statement", "statement.xml", "--yes", expect=3)
 
 
@@ -246,7 +262,7 @@ def _propose_deposit(cluster: RunningCluster) -> None:
     order = account_pb2.ChangeAccountRequest(
         payment_id=payment_id_from_key("proposed"), kind="TRANSACTION_KIND_DEPOSIT", account="bob@HDFC"
     )
-    order.amount_minor, order.currency, order.memo = 500, "INR", "cash"
+    order.amount_minor, order.currency, order.memo = 500, CURRENCY, "cash"
     with log_in(cluster, "dave", "console") as (channel, session), suppress(grpc.RpcError):
         account_pb2_grpc.AccountServiceStub(channel).ChangeAccount(order, metadata=session)
     assert len(list_proposals(cluster)) == 1
@@ -277,7 +293,8 @@ def restore(recording: Path, cluster: RunningCluster, postgres: Postgres | None)
     shutil.copyfile(recording / "users.json", folder.root / "users.json")
     folder.config.write_text(yaml.safe_dump(config))
     _create_certificates(folder)
-    del config["console"]  # It has no data, and is slow to start.
+    if "mail" not in config:
+        del config["console"]  # It has no data, and is slow to start. Only the mailed links need it.
     folder.outbox.write_bytes(read(recording / "outbox.db.gz"))
     for node in NODES:
         if postgres:
@@ -305,6 +322,7 @@ def read(path: Path) -> bytes:
 
 
 def _create_certificates(folder: ClusterFolder) -> None:
+    atomic_write(folder.root / "mail.secret", b"unused\n")
     list(ensure_certificates(load_config(folder.config)))
     folder.cluster_id.write_text(CLUSTER_ID)
     for path in folder.hmac_keys:  # The keys are fixed, so that a later release can verify the recorded HMACs.

@@ -8,11 +8,12 @@ from tests.compatibility import RECORDINGS
 from tests.compatibility.assertions import (
     assert_closed_loop_continues,
     assert_has_display_names,
+    assert_has_treasury,
     assert_passes_audit,
     has_closed_loop,
     only_fields_of,
 )
-from tests.compatibility.recording import pay, read, restore, unpack_recovery_files
+from tests.compatibility.recording import currency_of, pay, read, restore, unpack_recovery_files
 from tests.support.http_api import ENDPOINTS, Customer
 from tests.support.running_cluster import RunningCluster
 
@@ -23,6 +24,7 @@ def assert_has_recorded_history(cluster, recording, *, is_whole=True):
     """``is_whole`` is False for a backup that was taken before the last recorded payments."""
     cluster.run("up", "--wait", "60s")
     responses = json.loads(read(recording / "responses.json.gz"))
+    assert_has_treasury(cluster, responses.get("treasury"), is_whole=is_whole)
     with Customer(cluster, "alice") as alice, Customer(cluster, "bob") as bob:
         assert alice.log_in()
         assert bob.log_in()
@@ -32,7 +34,7 @@ def assert_has_recorded_history(cluster, recording, *, is_whole=True):
             responses[payments]["data"] = responses[payments]["data"][-count:]
         for path in (payments, "/v1/balances", ENDPOINTS) if is_whole else (payments,):
             assert only_fields_of(responses[path], bob.call("GET", path)) == responses[path], path
-        assert pay(alice, "rent").headers["Idempotent-Replayed"] == "true"
+        assert pay(alice, "rent", currency_of(cluster)).headers["Idempotent-Replayed"] == "true"
     users = json.loads(cluster.run("user", "ls", "-o", "json").stdout)["users"]
     assert [user["name"] for user in users if user["passkeys"]] == (["charlie"] if is_whole else [])
     with cluster.client("alice") as client:

@@ -3,6 +3,7 @@
 `tests.support.checkout` has the same for payment requests and mandates.
 """
 
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from uuid import uuid4
@@ -26,20 +27,20 @@ def new_id() -> bytes:
     return uuid4().bytes
 
 
-def payment(amount_minor: int, kind: Kind = Kind.PAYMENT, **terms) -> Transaction:
-    return Transaction(new_id(), "alice", "ICICI", "bob", "HDFC", amount_minor, "INR", "memo", kind, **terms)
+def payment(amount_minor: int, kind: Kind = Kind.PAYMENT, currency: str = "INR", **terms) -> Transaction:
+    return Transaction(new_id(), "alice", "ICICI", "bob", "HDFC", amount_minor, currency, "memo", kind, **terms)
 
 
-def authorization(amount_minor: int, expires_at_us: int = DEADLINE_US) -> Transaction:
-    return payment(amount_minor, Kind.AUTHORIZATION, expires_at_us=expires_at_us, duration_s=60)
+def authorization(amount_minor: int, expires_at_us: int = DEADLINE_US, currency: str = "INR") -> Transaction:
+    return payment(amount_minor, Kind.AUTHORIZATION, currency, expires_at_us=expires_at_us, duration_s=60)
 
 
-def order(kind: Kind, user: str, amount_minor: int = 0) -> Transaction:
+def order(kind: Kind, user: str, amount_minor: int = 0, currency: str = "INR") -> Transaction:
     """Return an operator's request about an account at SBI."""
     payer, payee = (THE_BANK, user) if kind is Kind.DEPOSIT else (user, THE_BANK)
     accounts = payer, "SBI", payee, "SBI"
     return Transaction(
-        new_id(), *accounts, amount_minor, "INR", "why", kind, other_initiator=BY_OPERATOR, actor="eve"
+        new_id(), *accounts, amount_minor, currency, "why", kind, other_initiator=BY_OPERATOR, actor="eve"
     )
 
 
@@ -59,21 +60,27 @@ def settle(cluster: InProcessCluster, window) -> list[Transaction]:
     return settlements
 
 
-def write_history(folder: Path) -> SimpleNamespace:
+def write_history(folder: Path, currency: str = "INR") -> SimpleNamespace:
     """Leave a stopped cluster in ``folder``. Windows 1 and 2 are settled, 3 is closed, and ICICI owes HDFC 27."""
-    cluster = InProcessCluster(folder)
-    paid, captured, voided, left_open = payment(300), authorization(200), authorization(50), authorization(70)
-    expired, capture = authorization(40, expires_at_us=1), capture_of(captured, new_id(), 150)
+    cluster = InProcessCluster(folder, currency)
+    authorize, request = partial(authorization, currency=currency), partial(order, currency=currency)
+    paid, captured, voided, left_open = (
+        payment(300, currency=currency),
+        authorize(200),
+        authorize(50),
+        authorize(70),
+    )
+    expired, capture = authorize(40, expires_at_us=1), capture_of(captured, new_id(), 150)
     committed = [
         *(paid, refund_of(paid, new_id(), 100)),
         *(captured, capture, refund_of(capture, new_id(), None)),
         *(voided, void_of(voided, new_id(), BY_OPERATOR), expired, expiry_of(expired, 2), left_open),
-        *(order(Kind.DEPOSIT, "alice", 500), order(Kind.WITHDRAWAL, "bob", 1000), order(Kind.CLOSE, "bob")),
-        *(order(kind, "alice") for kind in (Kind.FREEZE, Kind.UNFREEZE, Kind.FREEZE)),
-        opening("carol", 0, "HDFC"),
+        *(request(Kind.DEPOSIT, "alice", 500), request(Kind.WITHDRAWAL, "bob", 1000), request(Kind.CLOSE, "bob")),
+        *(request(kind, "alice") for kind in (Kind.FREEZE, Kind.UNFREEZE, Kind.FREEZE)),
+        replace(opening("carol", 0, "HDFC"), currency=currency),
     ]
     assert all(cluster.submit(each).decision.is_committed for each in committed)
-    refused = order(Kind.DEPOSIT, "bob", 5)
+    refused = request(Kind.DEPOSIT, "bob", 5)
     declined = [refused, refund_of(capture, new_id(), None), void_of(captured, new_id(), "bob")]
     assert not any(cluster.submit(each).decision.is_committed for each in declined)
     committed += settle(cluster, close(cluster))

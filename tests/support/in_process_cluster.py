@@ -33,7 +33,8 @@ class InProcessCluster:
     ``gateway`` is a `GatewayState`, and ``banks`` has a `BankState` for each name.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, currency: str = "INR") -> None:
+        self.currency = currency
         self.paths = {name: folder / f"{name}.db" for name in ("gateway", *BANKS)}
         store = run_without_loop(from_template(self.paths["gateway"], "gateway").open_gateway())
         self.gateway = run_without_loop(gateway_batch.begin_epoch(store, timeout_ms=1000))
@@ -42,7 +43,7 @@ class InProcessCluster:
             ledger = run_without_loop(from_template(self.paths[name], "bank").open_bank(name))
             self.banks[name] = bank = run_without_loop(bank_batch.load_state(name, ledger))
             run_without_loop(
-                bank_batch.open_accounts(bank, dict.fromkeys(("alice", "bob"), OPENING_MINOR), "INR", now_us=1)
+                bank_batch.open_accounts(bank, dict.fromkeys(("alice", "bob"), OPENING_MINOR), currency, now_us=1)
             )
             self.gateway.coordinator.connect(name, [], {})
         self.gateway.coordinator.take_effects()
@@ -67,7 +68,9 @@ class InProcessCluster:
         """
         payment_id = uuid4()
         payee = "bob" if payer == "alice" else "alice"
-        payment = Transaction(payment_id.bytes, payer, payer_bank, payee, payee_bank, amount_minor, "INR", "")
+        payment = Transaction(
+            payment_id.bytes, payer, payer_bank, payee, payee_bank, amount_minor, self.currency, ""
+        )
         self.submit(payment, missed_by=missed_by, unavailable=unavailable)
         return payment_id
 
