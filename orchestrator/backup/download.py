@@ -103,7 +103,7 @@ def download_earlier(
     """
     assert order.to_us is not None
     keys = find_keys(folder, options.keys)
-    _unpack_keys(keys, site)
+    unpack_keys(keys, site)
     if not (directory := next(filter(read_address, (folder.offsite_keys, site.offsite_keys)), None)):
         return
     options.announce("No local backup is old enough, so the off-site repository is searched.")
@@ -138,7 +138,8 @@ def fetch_newest(
     return backups[0]
 
 
-def _unpack_keys(keys: Keys, site: ClusterFolder) -> None:
+def unpack_keys(keys: Keys, site: ClusterFolder) -> None:
+    """Write the saved files that open the repository into ``site``."""
     for name, content in keys.saved.items():
         if name.parent == RELATIVE.offsite_keys:
             atomic_write(site.root / name, content)
@@ -146,7 +147,7 @@ def _unpack_keys(keys: Keys, site: ClusterFolder) -> None:
 
 def _fetch(folder: ClusterFolder, keys: Keys, options: RecoveryOptions, site: ClusterFolder) -> Salvage:
     """Give ``site`` the newest snapshots, and the cluster.yaml that the recovery will use."""
-    _unpack_keys(keys, site)
+    unpack_keys(keys, site)
     salvage = Salvage(Restic(site.offsite_keys, site.shipment_cache), keys, options)
     # The configuration decides where files are written, so it must come from an authenticated backup.
     backup = fetch_newest(salvage, keys, options, site)

@@ -63,6 +63,10 @@ class RepositoryMissing(CommandError):
     """There is no repository at the address, or its storage cannot be reached."""
 
 
+class WrongPassword(CommandError):
+    """There is a repository at the address, but the password does not open it."""
+
+
 class ResticFailed(CommandError):
     """restic has reported the error ``cause``, other than a repository that cannot be found or unlocked."""
 
@@ -153,7 +157,7 @@ class Restic:
         if not code:
             return output
         if "wrong password" in errors:
-            raise CommandError(
+            raise WrongPassword(
                 f"the repository rejects the password, or its key file is damaged: put its password into"
                 f" {self._keys / PASSWORD}, or follow docs/how-to/backup.md#replace-a-damaged-repository"
             )
@@ -221,6 +225,11 @@ def _kill_tree(process: "subprocess.Popen[bytes]") -> None:
         process.wait(_KILL_WAIT_S)
 
 
+def ssh_destination(address: str) -> str:
+    """Return the argument with which ssh reaches the server of an SFTP repository."""
+    return f"ssh://{address.split('/')[2]}" if address.startswith("sftp://") else address.split(":")[1]
+
+
 def _sftp_options(address: str, keys: Path) -> list[str]:
     """Return the options with which ssh asks no question, notices a dead server, and uses the cluster's key."""
     if not address.startswith("sftp:"):
@@ -229,7 +238,6 @@ def _sftp_options(address: str, keys: Path) -> list[str]:
     if (keys / SSH_KEY).exists():
         command += ["-i", str(keys / SSH_KEY), "-oStrictHostKeyChecking=accept-new"]
         command.append(f'-oUserKnownHostsFile="{keys / KNOWN_HOSTS}"')
-    is_url = address.startswith("sftp://")
-    command += [f"ssh://{address.split('/')[2]}" if is_url else address.split(":")[1], "-s", "sftp"]
+    command += [ssh_destination(address), "-s", "sftp"]
     field = f"sftp.command={shlex.join(command)}".replace('"', '""')  # restic parses this option as CSV.
     return ["--option", f'"{field}"']

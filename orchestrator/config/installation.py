@@ -1,11 +1,14 @@
 """The files that `cluster init` writes for a real installation, which has every safeguard and no demo users."""
 
 import os
+from collections.abc import Iterator
 from dataclasses import dataclass, fields
 from pathlib import Path
+from typing import Any
 
 import yaml
 
+from interbank.sanitize import decode_text
 from nodes.common.errors import CommandError, ConfigError
 from orchestrator.config import alert_urls, offsite_address
 from orchestrator.config.cluster_yaml import parse_config
@@ -64,6 +67,13 @@ class Installation:
 
         Raises `CommandError` and writes nothing if a choice is invalid, or if any of the files exists.
         """
+        files = {CONFIG_NAME: self.render(root), "users.json": '{"users": []}\n', _ALERT_URLS: alert_urls.TEMPLATE}
+        if self.mail_server is not None:
+            files[str(MailConfig.model_fields["password_file"].default)] = ""
+        return create_files(root, files)
+
+    def render(self, root: Path) -> str:
+        """Return the text of cluster.yaml for the directory ``root``. Raises `CommandError`."""
         text = _HEADER + yaml.safe_dump(self._settings(), sort_keys=False, allow_unicode=True)
         if self.offsite is None:
             text = text.replace("\nbackups:\n", f"\nbackups:\n{_OFFSITE_HINT}", 1)
@@ -77,10 +87,18 @@ class Installation:
             problems += [f"{_option_for(issue.key)}: {issue.message}" for issue in issues]
         if problems:
             raise CommandError("\n".join([*dict.fromkeys(problems), "nothing was written"]))
-        files = {CONFIG_NAME: text, "users.json": '{"users": []}\n', _ALERT_URLS: alert_urls.TEMPLATE}
-        if self.mail_server is not None:
-            files[str(MailConfig.model_fields["password_file"].default)] = ""
-        return create_files(root, files)
+        return text
+
+    def list_differences(self, config: Path) -> list[str]:
+        """Return the options that a valid cluster.yaml contradicts. Raises `CommandError` as `render` does."""
+        texts = self.render(config.parent), decode_text(config.read_bytes())
+        wanted, found = (yaml.load(text, yaml.BaseLoader) for text in texts)  # noqa: S506 - It creates only strings.
+        if wanted["banks"].keys() != found.get("banks", {}).keys():
+            return ["--bank"]
+        settings = dict(_flatten(found))
+        options = {_option_for(key) for key, value in _flatten(wanted) if settings.get(key) != value}
+        # The other keys, such as the addresses, come from no option.
+        return sorted(options - {"--bank"} - (set() if self.backup_directory else {"--backup-directory"}))
 
     def _settings(self) -> dict[str, object]:
         bank_settings = self._given("ceiling", "net_debit_cap", "iban", "account_holder", "top_up_text")
@@ -117,6 +135,11 @@ class Installation:
 
     def _given(self, *keys: str) -> dict[str, str]:
         return {key: value.strip() for key in keys if (value := getattr(self, key)) is not None}
+
+
+def _flatten(settings: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, object]]:
+    for key, value in settings.items():
+        yield from _flatten(value, f"{prefix}{key}.") if isinstance(value, dict) else [(prefix + key, value)]
 
 
 def _explain_offsite(setting: str) -> str:

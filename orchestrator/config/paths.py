@@ -390,6 +390,11 @@ class ClusterFolder:
         return self.state / "recovered"
 
     @property
+    def installing(self) -> Path:
+        """A marker file that exists until `cluster install --keys` has taken all of its steps."""
+        return self.state / "installing"
+
+    @property
     def backup_history(self) -> Path:
         """The file that records the position and size of the recent backups."""
         return self.state / "backup-history.json"

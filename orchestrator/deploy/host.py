@@ -15,7 +15,7 @@ from orchestrator.deploy.processes import render, write_export
 from orchestrator.deploy.systemd import command_line
 
 
-class _Site(NamedTuple):
+class Site(NamedTuple):
     """One public host name, and the consoles behind it."""
 
     name: str
@@ -31,14 +31,30 @@ def export_host(config: ClusterConfig, target: Path) -> list[Path]:
     Raises `CommandError` if other users can write to ``target``, or if a unit cannot name the cluster's directory.
     """
     files = {"payments.service": _render_unit(config)}
-    if (console := config.console) and (sites := _list_sites(console)):
-        # The names of nginx's zones are global, and the port distinguishes the clusters on one host.
-        prefix = f"payments_{split_address(console.servers[0].address)[1]}"
-        scheme = urlsplit(console.url).scheme
-        files["payments.conf"] = render("nginx.conf", sites=sites, prefix=prefix, scheme=scheme)
+    sites, console_port, scheme = describe_sites(config)
+    if sites:
+        files["payments.conf"] = render_site(sites, console_port, scheme)
     write_export(target, files)
     (target / "payments.service").chmod(0o644)  # Its copy inherits the mode, and `cluster up` looks for that copy.
     return [target / name for name in files]
+
+
+def describe_sites(config: ClusterConfig) -> tuple[list[Site], int, str]:
+    """Return the arguments of `render_site`. There are no sites unless the console has a public HTTPS URL."""
+    if not (console := config.console):
+        return [], 0, "http"
+    return _list_sites(console), split_address(console.servers[0].address)[1], urlsplit(console.url).scheme
+
+
+def render_site(
+    sites: list[Site], console_port: int, scheme: str, *, has_ipv6: bool = True, is_installed: bool = False
+) -> bytes:
+    """Return nginx's configuration. Unless it ``is_installed``, it begins with how to install it by hand."""
+    # The names of nginx's zones are global, and the port distinguishes the clusters on one host.
+    prefix = f"payments_{console_port}"
+    return render(
+        "nginx.conf", sites=sites, prefix=prefix, scheme=scheme, has_ipv6=has_ipv6, is_installed=is_installed
+    )
 
 
 def _render_unit(config: ClusterConfig) -> bytes:
@@ -58,7 +74,7 @@ def _render_unit(config: ClusterConfig) -> bytes:
     )
 
 
-def _list_sites(console: ConsoleConfig) -> list[_Site]:
+def _list_sites(console: ConsoleConfig) -> list[Site]:
     public = [replica for replica in console.replicas if (replica.audience or console.audience) == "customers"]
     staff = [replica for replica in console.replicas if replica not in public]
     sites = [
@@ -68,8 +84,8 @@ def _list_sites(console: ConsoleConfig) -> list[_Site]:
     return [site for site in sites if site.url.startswith("https://")]
 
 
-def _describe_site(name: str, url: str, servers: Iterable[ServerConfig]) -> _Site:
+def _describe_site(name: str, url: str, servers: Iterable[ServerConfig]) -> Site:
     # nginx would also connect from ::1, which `trusted_proxies` may not list.
     upstreams = [server.address.replace("localhost:", "127.0.0.1:") for server in servers]
     parts = urlsplit(url)
-    return _Site(name, url, parts.hostname or "", parts.port or 443, upstreams)
+    return Site(name, url, parts.hostname or "", parts.port or 443, upstreams)

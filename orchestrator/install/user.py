@@ -69,7 +69,7 @@ def run_as_user(
             errors="replace",
             umask=0o077,
             cwd="/",
-            env=_make_environment(user) | {STAGE_VARIABLE: str(stage), ROOT_VARIABLE: str(theirs.fileno())},
+            env=make_environment(user) | {STAGE_VARIABLE: str(stage), ROOT_VARIABLE: str(theirs.fileno())},
             pass_fds=[theirs.fileno()],
             **as_user(user),
         )
@@ -90,7 +90,8 @@ def find_user() -> pwd.struct_passwd:
         raise CommandError(f"the user {layout.USER} does not exist: install the package again") from None
 
 
-def _make_environment(user: pwd.struct_passwd) -> dict[str, str]:
+def make_environment(user: pwd.struct_passwd) -> dict[str, str]:
+    """Return the environment for a process of the service's user."""
     kept = {name: value for name, value in os.environ.items() if _KEPT.fullmatch(name)}
     return kept | {
         "CLUSTER_FILE": str(Path(kept.get("CLUSTER_FILE") or layout.DIRECTORY / CONFIG_NAME).absolute()),

@@ -1,0 +1,228 @@
+"""Observes the host for `cluster install`, and carries out the plan. This runs as root."""
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import click
+from msgspec import DecodeError, json, structs
+
+from interbank.sanitize import escape_unprintable
+from nodes.common.errors import CommandError
+from nodes.health.status import format_age
+from orchestrator.admin.monitoring.status import BANK_DOWN, GATEWAY_DOWN
+from orchestrator.admin.storage.disks import is_on_same_disk
+from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.ports import bind_error
+from orchestrator.install import disks, nginx
+from orchestrator.install.handover import as_user
+from orchestrator.install.layout import DIRECTORY, HOME, SITE, UNIT, USER
+from orchestrator.install.plan import Cluster, Host, Mode, Request, Stage, Step, may_hand_over
+from orchestrator.install.user import find_user, make_environment, run_as_user
+from orchestrator.install.worker import Answer, Job
+from orchestrator.supervisor.unit import UNIT_DIRECTORY, find_unit
+
+_RECENT_S = 600
+"""A cluster ships at least every five minutes, so one that has been silent for longer than this is gone."""
+
+
+class Installer:
+    """One run of `cluster install`. Creating it changes nothing. All methods raise `CommandError`."""
+
+    def __init__(self, request: Request, job: Job) -> None:
+        self._request, self._job = request, job
+        if not (cluster := self._call("inspect").cluster):
+            raise CommandError(f"{job.directory} could not be inspected")
+        self.cluster: Cluster = cluster
+
+    def observe(self) -> Host:
+        """Return the facts about the host."""
+        cluster = self.cluster
+        publication = cluster.publication
+        hosts = publication.hosts if publication.is_valid else []
+        has_certificate = bool(hosts) and nginx.has_certificate(hosts)
+        public = {80, *(site.port for site in publication.sites)} if hosts else set()
+        ports = {port for port in public if not nginx.holds_port(port)}
+        ports |= set() if cluster.has_run else {port for port in cluster.ports if 0 < port < 2**16}
+        errors = {port: bind_error(f"0.0.0.0:{port}") or bind_error(f"[::]:{port}") for port in ports}
+        paths = [] if cluster.stage is Stage.EXISTS else list(map(Path, cluster.disks))
+        return Host(
+            is_serving=not any(nginx.run("systemctl", state, UNIT) for state in ("is-enabled", "is-active")),
+            has_old_unit=bool(self._list_old_units()),
+            is_moved=DIRECTORY.resolve() == Path(self._job.directory).resolve(),
+            is_occupied=DIRECTORY.is_symlink() or disks.is_used(DIRECTORY),
+            has_certificate=has_certificate,
+            has_site=bool(hosts) and nginx.has_site(publication),
+            nginx_error=nginx.explain_broken() if hosts else "",
+            unresolved=[] if has_certificate else [host for host in hosts if not nginx.resolves(host)],
+            taken={port: error.cause for port, error in errors.items() if error and error.is_in_use},
+            unmounted=[
+                str(path) for path in paths if any(is_on_same_disk(path, own) for own in (HOME, Path("/")))
+            ],
+            used=[str(path) for path in paths if disks.is_used(path)],
+        )
+
+    def describe(self, step: Step) -> str:
+        """Return the plan's sentence for a step."""
+        cluster = self.cluster
+        source = self._job.backup or "the off-site repository"
+        if cluster.silence_s is not None:
+            source += f", which was last written {format_age(max(0, cluster.silence_s))} ago"
+        is_recent = cluster.silence_s is not None and cluster.silence_s < _RECENT_S
+        return escape_unprintable(
+            {
+                Step.STORAGE: f"Get access to {cluster.storage}, and create the off-site repository.",
+                Step.DIRECTORIES: f"Give {' and '.join(cluster.closed)} to the user {USER}.",
+                Step.CERTIFICATE: f"Obtain a TLS certificate for {' and '.join(cluster.publication.hosts)}."
+                " This accepts the terms of certbot's authority, by default Let's Encrypt.",
+                Step.CREATE: f"Create the cluster {cluster.name} in {DIRECTORY}.",
+                Step.MAIL: f"Ask for the password of the mail server {cluster.mail_server}.",
+                Step.RECOVER: f"Recover {cluster.name} from {source}."
+                + (" Make sure that the old machine is off." if is_recent else ""),
+                Step.MOVE: f"Back up and stop {self._job.directory}, delete its unit, and link {DIRECTORY} to it.",
+                Step.SITE: f"Write the nginx site {SITE}, and raise nginx's limits if they are too low.",
+                Step.START: f"Start the service {UNIT}, now and at every boot.",
+                Step.AUDIT: "Audit the records.",
+                Step.BACKUP: "Take a backup.",
+                Step.SHIP: "Ship it off site, and take over the repository."
+                if self._request.mode is Mode.KEYS
+                else "Ship the backup off site.",
+            }[step]
+        )
+
+    def perform(self, step: Step) -> None:
+        """Take one step."""
+        cluster = self.cluster
+        match step:
+            case Step.STORAGE:
+                self._call("connect_storage", answers=list(map(_ask, self._call("prepare_storage").questions)))
+            case Step.DIRECTORIES:
+                self._hand_over()
+            case Step.CERTIFICATE:
+                nginx.obtain_certificate(cluster.publication.hosts)
+            case Step.CREATE:
+                self._call("create")
+            case Step.MAIL:
+                self._set_up_mail()
+            case Step.RECOVER:
+                self._call("recover")
+            case Step.MOVE:
+                self._move()
+            case Step.SITE:
+                nginx.install_site(cluster.publication)
+            case Step.START:
+                self._start()
+            case Step.AUDIT:
+                _run_cluster("audit")
+            case Step.BACKUP:
+                _run_cluster("backup")
+            case Step.SHIP:
+                _run_cluster("ship", *(["--take-over"] if self._request.mode is Mode.KEYS else []))
+
+    def finish(self) -> None:
+        """Record that all steps have been taken."""
+        if self._request.mode is Mode.KEYS:
+            self._call("finish_recovery")
+
+    def _hand_over(self) -> None:
+        user = find_user()
+        for path in filter(may_hand_over, self.cluster.closed):
+            disks.hand_over(Path(path), user.pw_uid, user.pw_gid)
+
+    def _set_up_mail(self) -> None:
+        if password := _ask(f"Password for the mail server {self.cluster.mail_server}"):
+            self._call("set_mail_password", answers=[password])
+        else:
+            click.echo("  Mails wait until you repeat this command, and give the password.", err=True)
+
+    def _move(self) -> None:
+        self._call("back_up_checkout")
+        for unit in (units := self._list_old_units()):
+            _run("systemctl", "disable", "--now", unit.name)
+        _run("usermod", "--shell", "/usr/sbin/nologin", USER)
+        self._call("adopt")
+        for unit in units:
+            unit.unlink()
+
+    def _list_old_units(self) -> list[Path]:
+        """Return the unit that hides the package's, and with ``--from`` also one that has another name."""
+        names = {UNIT}
+        if self._request.mode is Mode.FROM:
+            names.add(find_unit(ClusterFolder(Path(self._job.directory))) or UNIT)
+        return [path for name in sorted(names) if (path := UNIT_DIRECTORY / f"{name}.service").is_file()]
+
+    def _start(self) -> None:
+        if self._request.mode is Mode.KEYS:
+            self._call("require_silence")
+        _run("systemctl", "daemon-reload")
+        _run("systemctl", "enable", UNIT)
+        _run_cluster("up", failures=GATEWAY_DOWN | BANK_DOWN)
+
+    def _call(self, task: str, **changes: Any) -> Answer:
+        """Run a task of `orchestrator.install.worker.Worker` as the service's user."""
+        user = find_user()
+        with os.fdopen(os.memfd_create("job"), "w+b") as job:
+            job.write(json.encode(structs.replace(self._job, task=task, **changes)))
+            job.seek(0)
+            with subprocess.Popen(  # noqa: S603
+                [sys.executable, "-I", "-m", "orchestrator.install.worker", str(job.fileno())],
+                stdin=None if task == "recover" else subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                pass_fds=[job.fileno()],
+                cwd="/",
+                env=make_environment(user),
+                umask=0o077,
+                start_new_session=True,  # The service's user must not be able to type into root's terminal.
+                **as_user(user),
+            ) as process:
+                try:
+                    output = process.communicate()[0]
+                except KeyboardInterrupt:
+                    process.terminate()
+                    process.communicate()
+                    raise
+        try:
+            answer = json.decode(output, type=Answer)
+        except DecodeError:
+            raise CommandError("a step has ended unexpectedly: repeat this command to finish the work") from None
+        if answer.error:
+            raise CommandError("\n".join(map(escape_unprintable, answer.error.splitlines())))
+        return answer
+
+
+def pack_manifests(backup: Path) -> bytes:
+    """Return a tar archive of backups without their databases, since the service may be unable to read them."""
+    command = ["tar", "--create", "--exclude=state", "--exclude=*.part", "--directory", str(backup), "."]
+    result = subprocess.run(command, capture_output=True, check=False)  # noqa: S603
+    if result.returncode:
+        raise CommandError(f"{backup} cannot be read: {result.stderr.decode(errors='replace').strip()}")
+    return result.stdout
+
+
+def _ask(question: str) -> str:
+    """Ask for a secret on the terminal, or else read a line from standard input."""
+    if not sys.stdin.isatty():
+        return sys.stdin.readline().rstrip("\r\n")
+    prompt = f"  {escape_unprintable(question)}"
+    return str(click.prompt(prompt, default="", show_default=False, hide_input=True, err=True))
+
+
+def _run(*command: str) -> None:
+    if output := nginx.run(*command):
+        raise CommandError(f"`{' '.join(command)}` has failed: correct that, and repeat this command.\n\n{output}")
+
+
+def _run_cluster(*arguments: str, failures: int = -1) -> None:
+    """Run a subcommand, and show its output only if it fails. ``failures`` are the exit code's bits that count."""
+    result = run_as_user(arguments, input="", capture=True)
+    if result.returncode in (128 + signal.SIGINT, 128 + signal.SIGTERM):
+        raise KeyboardInterrupt
+    if result.returncode > 128 or result.returncode & failures:
+        lines = (result.stdout + result.stderr).splitlines()
+        output = "\n".join(escape_unprintable(line.removeprefix("error: ")) for line in lines)
+        raise CommandError(
+            f"`cluster {arguments[0]}` has failed: correct that, and repeat this command.\n\n{output}"
+        )
