@@ -22,6 +22,8 @@ from pathlib import Path
 OLD, NEW = "2.0", "new"
 """The oldest release from which users can upgrade, and the working tree with its uncommitted changes."""
 OLD_COMMIT = "c767c733"
+UNPACKAGED = "3.1"
+"""The last release without a Debian package. Only `Host.check_out` accepts it."""
 
 HERE = Path(__file__).resolve().parent
 NOW = "date -u +%FT%T.%6NZ"
@@ -166,6 +168,7 @@ class Host:
         """Replace the source files at ``at`` with the files of a release."""
         archive = {
             OLD: f"git -c tar.umask=022 archive {OLD_COMMIT} ':!tests'",
+            UNPACKAGED: "git -c tar.umask=022 archive ce8a319f1 ':!tests'",
             NEW: "git ls-files -zco --exclude-standard ':!tests' | tar -c --null --ignore-failed-read -T -",
         }[release]
         with tempfile.TemporaryDirectory(dir=self.rig.share) as folder:

@@ -1,0 +1,227 @@
+"""An installation of release 3.1 moves to the package, which is upgraded and removed. Each test is one stage."""
+
+import re
+
+import pytest
+
+from tests.deployments.guide import Guide
+from tests.deployments.package_site import HOME, NAMES, Site, build_package
+from tests.deployments.rig import UNPACKAGED
+
+GUIDE = Guide("docs/how-to/upgrading.md", {"apt install": "apt install -y"})
+YES = {r"\[y/n\]": "y"}
+PASSWORD = "violet tram at noon"
+MEMBERS, STAFF = (f"https://{name}" for name in NAMES)
+CAMPUS, BACKUPS = "/srv/payments/campus", "/mnt/second/payments/backups"
+AS_PAYMENTS = f"sudo -u payments --preserve-env=CLUSTER_PASSWORD env --chdir={CAMPUS}"
+
+# The commands of release 3.1's guide. Root creates .venv, because nobody else can read this host's wheels.
+INSTALL_UNPACKAGED = f"""
+    sudo apt update
+    sudo apt install -y python3-venv nginx python3-certbot-nginx
+    sudo useradd --system --create-home --home-dir /srv/payments --shell /bin/bash payments
+    sudo install -d -o payments -g payments -m 700 /srv/payments /mnt/second/payments
+    sudo mv /opt/interbank /srv/payments && sudo /srv/payments/interbank/cluster --version
+    sudo chown -R payments: /srv/payments/interbank
+    sudo -iu payments interbank/cluster init campus --name "Campus Pay" --currency EUR --time-zone Europe/Berlin \\
+        --public-url {MEMBERS} --staff-public-url {STAFF} --bank UNION \\
+        --commit-log /mnt/second/payments/commit-log --backup-directory {BACKUPS} --offsite none
+    {AS_PAYMENTS} ln -s /srv/payments/interbank/cluster
+    sudo certbot certonly --nginx -d {NAMES[0]} -d {NAMES[1]} --deploy-hook 'systemctl reload nginx' \\
+        --non-interactive --agree-tos --register-unsafely-without-email
+    sudo cp {CAMPUS}/host/payments.conf /etc/nginx/conf.d
+    sudo systemctl reload nginx
+    sudo cp {CAMPUS}/host/payments.service /etc/systemd/system
+    sudo systemctl enable --now payments
+"""
+MIGRATION = """
+    last=$(ls nodes/storage/sqlite/migrations/gateway | tail -1)
+    next=$(printf %04d $((10#${last::4} + 1)))
+    echo 'CREATE TABLE later (id INTEGER PRIMARY KEY);' > nodes/storage/sqlite/migrations/gateway/${next}_later.sql
+"""
+UNKNOWN_RECORDS = """
+    echo 'encode_commit = lambda commit: _encode([commit.serial, "a record of a later release"])' \\
+        >> nodes/storage/commit_log.py
+"""
+BROKEN_CONSOLE = "echo 'raise SystemExit(78)' > nodes/web/__main__.py"
+
+
+@pytest.fixture(scope="module")
+def site(rig):
+    return Site(rig)
+
+
+@pytest.fixture(scope="module")
+def server(site):
+    return site.server(2)
+
+
+@pytest.fixture(scope="module")
+def package(server):
+    """Return the name of the working tree's package in the administrator's home."""
+    server.upload(file := build_package())
+    return file.name
+
+
+def make_later_package(server, package, version, change):
+    """Return the name of a copy of ``package`` in whose program the script ``change`` has run."""
+    server.run(
+        f"""
+        rm -rf /root/later && dpkg-deb --raw-extract {package} /root/later && rm /root/later/DEBIAN/md5sums
+        sed -i 's/^Version: .*/Version: {version}/' /root/later/DEBIAN/control
+        (cd /root/later/usr/lib/interbank/lib/*/site-packages\n{change})
+        dpkg-deb -Znone --build /root/later {version}.deb && rm -r /root/later
+        """,
+        cwd=HOME,
+    )
+    return f"{version}.deb"
+
+
+def follow(server, heading, block=0, **values):
+    """Type a block of the guide, in which each keyword stands for its value. Return the completed process."""
+    script = GUIDE.blocks(heading)[block]
+    for name, value in values.items():
+        script = script.replace(f"{name}.deb" if name != "VERSION" else name, value)
+    return server.try_typing(script, YES)
+
+
+def succeed(result):
+    assert result.returncode == 0, result.stdout
+
+
+def version(server):
+    return server.run("dpkg-query --showformat '${Version}' --show interbank")
+
+
+def is_configured(server):
+    return server.run("dpkg-query --showformat '${db:Status-Status}' --show interbank") == "installed"
+
+
+def supervisor_pid(server):
+    return int(server.run("systemctl show --property MainPID --value payments"))
+
+
+def shell(server, line, cluster="cluster"):
+    return server.run(f"{cluster} shell -u anna -e '{line}'", env={"CLUSTER_PASSWORD": PASSWORD})
+
+
+def pay(server, cluster="cluster"):
+    """Pay €1 from Anna to the café with her password, and return her balance afterwards."""
+    shell(server, "pay cafe@UNION 1 from UNION", cluster)
+    return float(re.search(r"€([\d.]+)", shell(server, "balance UNION", cluster))[1])
+
+
+def require_service(site, server):
+    assert "all records agree" in server.run("cluster audit")
+    assert "Campus Pay" in site.outside.run(f"curl -fsSL {MEMBERS}")
+    assert is_configured(server)
+
+
+def test_release_3_1_serves_from_a_checkout(site, server):
+    site.point_names_at(server)
+    server.check_out(UNPACKAGED, "/opt/interbank")
+    server.type(INSTALL_UNPACKAGED)
+    cluster = f"{AS_PAYMENTS} ./cluster"
+    server.until(f"{cluster} status")
+    server.run(f"""
+        echo '{PASSWORD}' | {cluster} user add anna --account UNION
+        {cluster} user add cafe --invite --account UNION --merchant Café
+        {cluster} account deposit anna@UNION 50 --id cash-1 --reason cash
+    """)
+    assert pay(server, cluster) == 49
+
+
+def test_installing_and_purging_the_package_leave_that_installation_alone(server, package):
+    pid = supervisor_pid(server)
+    server.type(f"sudo apt install -y ./{package} && sudo apt purge -y interbank")
+    assert supervisor_pid(server) == pid
+    server.run("systemctl is-enabled payments")
+
+
+def test_the_move_to_the_package_keeps_every_login_and_payment(site, server, package):
+    succeed(follow(server, "Move to the package", NEW=package))
+    server.run("rm -r /srv/payments/interbank")
+    assert server.run(f"cat /proc/{supervisor_pid(server)}/cmdline").startswith("/usr/lib/interbank/")
+    assert pay(server) == 48
+    require_service(site, server)
+
+
+def test_a_cluster_that_boots_without_its_second_disk_pays_and_cannot_be_upgraded(server, package):
+    server.detach_second_disk()
+    server.reboot()
+    server.until("cluster status")
+    assert pay(server) == 47
+    before, later = version(server), make_later_package(server, package, "90", MIGRATION)
+    assert follow(server, "Upgrade the cluster", NEW=later).returncode, "the backup cannot have succeeded"
+    assert (version(server), is_configured(server), pay(server)) == (before, True, 46)
+
+
+def test_the_running_service_picks_up_the_second_disk(server):
+    pid = supervisor_pid(server)
+    server.attach_second_disk()
+    head = "jq -n 'input.position.head' /mnt/second/payments/commit-log/gateway/head"
+    before = server.run(head)
+    assert pay(server) == 45
+    server.until(f"[ \"$({head})\" != '{before.strip()}' ]")
+    assert supervisor_pid(server) == pid
+
+
+def test_an_upgrade_serves_and_keeps_its_backup_from_retention(site, server):
+    before = version(server)
+    succeed(follow(server, "Upgrade the cluster", NEW="90.deb"))
+    assert (version(server), pay(server)) == ("90", 44)
+    server.run(f"cluster backup --keep 1 && test -e {BACKUPS}/upgrade-from-{before}/backup.json")
+    require_service(site, server)
+
+
+def go_back(server, package):
+    assert follow(server, "Go back", 0, OLD=package).returncode, "the databases have been migrated"
+    succeed(follow(server, "Go back", 1, VERSION=version(server)))
+    server.run(f"rm -r {CAMPUS}/state.newer")
+
+
+def test_going_back_keeps_the_payments_that_the_old_release_can_read(site, server, package):
+    go_back(server, package)
+    assert pay(server) == 43
+    server.run("cluster backup")  # The previous backup has the later schema.
+    require_service(site, server)
+
+
+def test_an_upgrade_that_does_not_serve_fails_as_often_as_it_is_configured(server, package):
+    broken = make_later_package(server, package, "91", MIGRATION + UNKNOWN_RECORDS + BROKEN_CONSOLE)
+    assert server.try_typing(f"sudo apt install -y ./{broken}").returncode
+    assert server.try_typing("sudo dpkg --configure -a").returncode
+    assert (version(server), is_configured(server)) == ("91", False)
+
+
+def test_going_back_from_an_unreadable_commit_log_keeps_the_earlier_payments(site, server, package):
+    go_back(server, package)
+    assert pay(server) == 42
+    server.run("cluster backup && cluster recover --rehearse")
+    require_service(site, server)
+
+
+def test_a_stopped_cluster_stays_stopped_even_if_its_python_is_gone(server, package):
+    server.run("cluster down && ln -sf /usr/bin/python3.0 /usr/lib/interbank/bin/python")
+    server.type(f"sudo apt install -y --reinstall ./{package}")
+    assert (supervisor_pid(server), is_configured(server)) == (0, True)
+    server.run("cluster up")
+
+
+def test_a_removal_stops_the_cluster_until_the_package_returns(server, package):
+    server.type("sudo apt remove -y interbank")
+    assert server.attempt("pgrep -u payments -f /usr/lib/interbank").returncode == 1
+    server.type(f"sudo apt install -y ./{package}")
+    assert pay(server) == 41
+
+
+def test_a_purge_deletes_the_whole_program_and_no_data(site, server, package):
+    server.run("cluster down")
+    checksums = "find /srv/payments /mnt/second /etc/nginx /etc/letsencrypt -type f -exec md5sum {} + | sort"
+    before = server.run(checksums)
+    server.type("sudo apt purge -y interbank")
+    assert server.run(checksums) == before
+    assert not server.run("find /usr/lib /var/lib /etc/systemd -name 'interbank*' -o -name payments.service")
+    server.type(f"sudo apt install -y ./{package} && sudo cluster install", YES)
+    assert pay(server) == 40
+    require_service(site, server)
