@@ -191,9 +191,8 @@ class Worker:
         """Take a backup with the installation's own release if possible, so that this release can read it."""
         script = self._folder.root / "cluster"
         program = [str(script)] if script.is_file() else [sys.executable, "-I", "-m", "orchestrator"]
-        result = subprocess.run(  # noqa: S603
-            [*program, "backup"], cwd=self._folder.root, capture_output=True, text=True, check=False
-        )
+        command = [*program, "backup", "--file", str(self._folder.config)]
+        result = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603
         if result.returncode:
             raise CommandError(f"the backup has failed, so nothing was moved.\n\n{result.stdout}{result.stderr}")
 
