@@ -38,6 +38,8 @@ class NodeSpec:
     """For a confined process, the path of each credential, by the path of the copy that it reads."""
     variables: list[str] | None = None
     """For a confined process, the patterns for the names of the environment variables that it inherits."""
+    reads_status: bool = False
+    """Whether the process is a confined console for staff, which receives the cluster's status through a pipe."""
 
     @property
     def node(self) -> str:
@@ -145,6 +147,8 @@ class Health:
     clock_error_s: float | None = None
     commit_log_lag_ms: int | None = None
     last_backup_at: str | None = None
+    is_confined: bool | None = None
+    """For the API or the console, whether the kernel enforces its confinement."""
     checked_at: float = 0.0
     """When the process reported this, as Unix time, or 0 if it has not responded."""
     connected_at: float = 0.0
@@ -188,7 +192,7 @@ class Health:
             address=spec.address,
             listen=spec.listen,
             url=spec.url,
-            is_public=bool(spec.copies),
+            is_public=bool(spec.copies) and not spec.reads_status,
             certificate_ends_at=self.certificate.get("ends_at") or spec.certificate_ends_at,
             restarts=0 if spec.command else None,
         )
@@ -208,7 +212,7 @@ class NodeStatus(Health):
     url: str = ""
     certificate_ends_at: str = ""
     is_public: bool = False
-    """Whether the process is the API or a console for customers, which confine themselves if the kernel can."""
+    """Whether the process is the API or a console for customers."""
     is_progressing: bool = False
     """Whether the process is starting, and is using the CPU to do so."""
     pid: int | None = None

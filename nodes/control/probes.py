@@ -26,6 +26,7 @@ from interbank.tls import Tls, TlsFiles, dial
 from interbank.v1 import operator_pb2, operator_pb2_grpc
 from nodes.common.tasks import cancel_all
 from nodes.control.client import Message
+from nodes.core.process_names import WEB
 from nodes.telemetry.warning_codes import read_warnings
 
 _HTTP_CONNECTION_AGE_MAX_S = 10.0
@@ -252,6 +253,8 @@ def _status_from_proto(status: operator_pb2.GetStatusResponse | None, role: str)
     # A deployed console reports nothing but its readiness, because it does not authenticate the operator.
     if status.version or status.clock_error_s:
         health["clock_error_s"] = _finite(status.clock_error_s)
+    if status.version and role in WEB:
+        health["is_confined"] = status.is_confined
     if status.disk_size_bytes:
         health |= {"disk_free_bytes": status.disk_free_bytes, "disk_size_bytes": status.disk_size_bytes}
     if role == "gateway":

@@ -26,7 +26,7 @@ from nodes.core.kinds import CUSTOMER_TRANSFERS, FUNDING, GATEWAY_ONLY, MERCHANT
 from nodes.core.models import Kind, Outcome, Reason
 from nodes.core.process_names import GATEWAY
 from nodes.presentation.declines import explain_decline
-from nodes.telemetry.log_reader import LogFilter, LogLine, read_last
+from nodes.telemetry.log_reader import SUPERVISOR_EVENTS_MAX, LogFilter, read_last
 
 _PREPARED, _POSTED = bank_pb2.TRANSACTION_STATE_PREPARED, bank_pb2.TRANSACTION_STATE_COMMITTED
 REPLICA_SUFFIX = re.compile(r"-[0-9]+$")
@@ -41,7 +41,6 @@ _GATEWAY_RULES: set[int] = {
 """The reasons for which the gateway can decline without asking a bank."""
 WITHOUT_PAYER = names_of(MERCHANT_ONLY)
 """The transaction kinds for payment requests. Their records contain the merchant in place of a payer."""
-_NODE_EVENTS_MAX = 10_000
 CONTEXT_US = 1_000_000
 """The timeline includes node events up to this many microseconds before and after a payment."""
 
@@ -116,16 +115,17 @@ class Evidence:
 
 def read_node_events(logs: Path) -> list[TimelineEvent]:
     """Return the supervisor's latest events, oldest first."""
-    return list(map(_node_event, read_last(logs, ["supervisor"], LogFilter(), _NODE_EVENTS_MAX)))
+    lines = read_last(logs, ["supervisor"], LogFilter(), SUPERVISOR_EVENTS_MAX)
+    return [parse_node_event(line.fields | {"time": line.time}) for line in lines]
 
 
-def _node_event(line: LogLine) -> TimelineEvent:
-    fields = line.fields
+def parse_node_event(fields: Mapping[str, str]) -> TimelineEvent:
+    """Convert one of the supervisor's events. Only the key ``time`` is required."""
     text = ": ".join(filter(None, (fields.get("event"), fields.get("text"))))
     step = _NODE_STEPS.get(fields.get("event", ""), Step.OTHER)
     if step is Step.CRASHED and fields.get("reason_code") == ReasonCode.EXITED:
         step = Step.STOPPED
-    return TimelineEvent(parse_microseconds(line.time), fields.get("node") or "supervisor", text, step)
+    return TimelineEvent(parse_microseconds(fields["time"]), fields.get("node") or "supervisor", text, step)
 
 
 def parse_microseconds(time: str) -> int:

@@ -18,6 +18,8 @@ from pathlib import Path
 from typing import Any
 
 _TIMESTAMP = re.compile(r'(?:"ts"|"time"|^{"at"): ?"([0-9T:.Z-]+)"')
+SUPERVISOR_EVENTS_MAX = 10_000
+"""How many of the supervisor's latest events are searched for those that have affected a payment."""
 _ROTATED_MAX = 9
 _BLOCK_BYTES = 64 * 1024
 

@@ -71,6 +71,7 @@ class WarningCode(StrEnum):
     DISK_FILLING = auto()
     PROVIDER_FAILING = auto()
     PASSKEYS_UNUSABLE = auto()
+    NOT_CONFINED = auto()
     CHECK_FAILED = auto()
     BACKUPS_UNSCHEDULED = auto()
     BACKUP_FAILED = auto()

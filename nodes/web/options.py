@@ -57,6 +57,7 @@ class ConsoleOptions(WebOptions):
     staff_url: str
     listed_processes: tuple[Process, ...]
     control_socket: Path | None
+    status_fd: int | None
     allow_demo_passwords: bool
     network_faults: bool
     replicated: bool
@@ -156,8 +157,8 @@ _page_options = combine_options(
         "--supervisor-logs",
         type=FILE,
         metavar="DIR",
-        help="The directory that contains supervisor.log. Without it, the diagram of a payment shows no crashes"
-        " or other faults.",
+        help="The directory that contains supervisor.log. Without it or `--status-fd`, the diagram of a payment"
+        " shows no crashes or other faults.",
     ),
 )
 _staff_options = combine_options(
@@ -182,8 +183,14 @@ _staff_options = combine_options(
     click.option(
         "--control-socket",
         type=FILE,
-        help="The supervisor's control socket, which reports the status of all processes. Without it, the console"
-        " checks each `--process` itself, and cannot inject faults.",
+        help="The supervisor's control socket, with which a demo watches all processes and injects faults.",
+    ),
+    click.option(
+        "--status-fd",
+        type=int,
+        metavar="FD",
+        help="The file descriptor of an inherited pipe, on which the supervisor reports its status and events."
+        " Without it or `--control-socket`, the console checks each `--process` itself.",
     ),
 )
 _demo_options = combine_options(

@@ -24,7 +24,6 @@ from nodes.audit.unlisted import UnlistedAccount
 from nodes.common.errors import CommandError, ConfigError
 from nodes.common.hung_disk import within_timeout
 from nodes.common.lock import LockHeld, file_lock, is_held
-from nodes.common.platform import LANDLOCK_SIGNALS_VERSION, landlock_version
 from nodes.control.client import Nodes, SupervisorTimeout
 from nodes.core.process_names import CONSOLE, GATEWAY
 from nodes.core.roles import Role
@@ -37,6 +36,7 @@ from nodes.storage.errors import DatabaseError
 from nodes.telemetry.warning_codes import REAL_MONEY_WARNINGS, WarningCode
 from orchestrator.admin.client import load_operator_tls
 from orchestrator.admin.money.audit import find_unlisted_running, find_unlisted_stopped
+from orchestrator.admin.monitoring.confinement import check_confinement
 from orchestrator.admin.monitoring.drift import check_applied_settings, check_drift
 from orchestrator.admin.monitoring.logins import check_member_passkeys, list_redirect_uris, probe_provider
 from orchestrator.admin.monitoring.public_urls import check_public_urls
@@ -123,7 +123,6 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
         "leftovers": _check_leftovers,
         "users": _check_users,
         "certificates": _check_certificates,
-        "confinement": _check_confinement,
         "growth": _check_growth,
         "ports": _check_ports,
         "postgres": _check_programs,
@@ -149,18 +148,14 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
             yield CheckResult(name, "fail", str(error))
 
 
-def _check_confinement(config: ClusterConfig) -> Iterator[CheckResult]:
-    names = ", ".join(member.name for member in config.web_members if member.is_confined)
-    if names and (version := landlock_version()):
-        limit = "" if version >= LANDLOCK_SIGNALS_VERSION else "; before Linux 6.12, signals are not restricted"
-        yield CheckResult("confinement", "ok", f"confined with Landlock: {names}{limit}")
-    elif names:
-        detail = f"this kernel has no Landlock, so these processes can read every key: {names}"
-        advice = "before you publish them, use Linux 5.13 or newer with Landlock enabled, or `cluster export`"
-        yield CheckResult("confinement", "warn", detail, advice)
+def _check_confinement(config: ClusterConfig, nodes: Nodes) -> Iterator[CheckResult]:
+    for warning in check_confinement(config, nodes):
+        yield _from_message("confinement", "warn", warning.text)
+    if names := ", ".join(node.name for node in nodes if node.is_confined):
+        yield CheckResult("confinement", "ok", f"confined with Landlock: {names}")
     is_published = any(exposure.key.startswith(CONSOLE) for exposure in config.exposures)
     if is_published and not config.has_customer_console:
-        detail = "the public console also serves staff, so it is not confined and can read every key"
+        detail = "the public console also serves staff, so an intruder there can act as any of them who uses it"
         yield CheckResult("confinement", "warn", detail, "give customers a replica with `audience: customers`")
 
 
@@ -528,6 +523,7 @@ def _check_cluster(config: ClusterConfig) -> Iterator[CheckResult]:
                 yield from _check_accounts(config, find_unlisted_stopped)
     else:
         yield from _check_servers(config)
+    yield from _check_confinement(config, nodes)
     for message in check_drift(config, nodes):
         yield _from_message("configuration", "warn", message)
     yield from _check_second_approver(config, nodes)

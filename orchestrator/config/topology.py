@@ -56,6 +56,8 @@ class Member:
     """Whether cluster.yaml places the process on this host. The supervisor starts it, unless it is deployed."""
     is_deployed: bool = False
     is_customer_console: bool = False
+    injects_faults: bool = False
+    """Whether the process is the staff's console of a demo, which needs the supervisor's control socket."""
 
     @property
     def certificate_name(self) -> str:
@@ -65,7 +67,7 @@ class Member:
     @property
     def is_confined(self) -> bool:
         """Whether the process confines itself. In an export, the platform isolates it instead."""
-        return self.is_local and (self.node == API or self.is_customer_console)
+        return self.is_local and self.node in (API, CONSOLE) and not self.injects_faults
 
     @property
     def is_replica(self) -> bool:
@@ -173,7 +175,10 @@ class ClusterConfig(ClusterSettings):
                 name = f"{node}-{number}" if section.replicas else node
                 process = ProcessConfig(address=server.address, listen=server.listen_address)
                 is_for_customers = isinstance(section, ConsoleConfig) and section.audience_of(name) == "customers"
-                members.append(Member(name, node, process, True, bool(self.deployment), is_for_customers))
+                injects_faults = self.demo and node == CONSOLE and not is_for_customers
+                members.append(
+                    Member(name, node, process, True, bool(self.deployment), is_for_customers, injects_faults)
+                )
         return members
 
     @property

@@ -56,6 +56,7 @@ _WORDING: dict[str, tuple[str, str]] = {
     WarningCode.RESTART_NEEDED: ("an edit of cluster.yaml is not in force", "Restart the cluster."),
     WarningCode.START_WOULD_FAIL: ("the cluster would not start again", "Run `cluster doctor`."),
     WarningCode.PROVIDER_FAILING: ("a login provider does not work", "Run `cluster doctor`."),
+    WarningCode.NOT_CONFINED: ("a console or the API can read every key", "Run `cluster doctor`."),
     WarningCode.BACKUPS_UNSCHEDULED: ("no backups are scheduled", "Add the section `backups` to cluster.yaml."),
     WarningCode.BACKUP_FAILED: ("the scheduled backup failed", _CHECK_BACKUP_DISK),
     WarningCode.BACKUP_MISSING: ("the last backup is missing", _CHECK_BACKUP_DISK),

@@ -1,15 +1,23 @@
-"""What the supervisor gives to a confined process: copies of its credentials, and a filtered environment.
+"""What the supervisor gives to a confined process: copies of its credentials, some variables, and the status.
 
 A Landlock rule follows an inode, so a rule for a certificate would not survive its rotation. The directories in
 certs/ also contain other keys. The process therefore reads copies, in a directory that it cannot write to.
 """
 
+import asyncio
+import json
 import os
-from collections.abc import Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from fnmatch import fnmatchcase
 from pathlib import Path
 
 from nodes.common.file_watch import FileVersions, file_versions
+from nodes.control.client import Nodes
+from nodes.telemetry.log_reader import SUPERVISOR_EVENTS_MAX, LogFilter, read_last
+from orchestrator.supervisor.events import SupervisorEvent
 
 PUBLIC_VARIABLES = (
     *("PATH", "HOME", "USER", "LOGNAME", "LANG", "LANGUAGE", "LC_*", "TZ", "TZDIR", "LD_LIBRARY_PATH"),
@@ -17,6 +25,7 @@ PUBLIC_VARIABLES = (
     *("RES_OPTIONS", "LOCALDOMAIN"),
 )
 """The patterns for the environment variables that every confined process inherits."""
+_EVENT_KEYS = {"time", "node", "event", "text"}
 
 
 def select_variables(patterns: Sequence[str]) -> dict[str, str]:
@@ -52,6 +61,46 @@ class CredentialCopies:
         for copy, part in staged.items():
             part.replace(copy)
         self._versions = versions
+
+
+class StatusPipe:
+    """Sends the cluster's status to the staff's console, which must have neither the control socket nor the logs.
+
+    Each report is a JSON line with the ``nodes``, and the ``events`` since the previous report. The first has the
+    latest events from the directory ``logs``. Nothing is ever read from the pipe, and a console that stops reading
+    only misses reports. Unlike a file, a pipe also works on a full disk. Use this class on the event loop.
+    """
+
+    def __init__(self, logs: Path) -> None:
+        self.events: deque[SupervisorEvent] = deque(maxlen=SUPERVISOR_EVENTS_MAX)
+        """The events for the next report."""
+        with suppress(OSError):
+            lines = read_last(logs, ["supervisor"], LogFilter(), SUPERVISOR_EVENTS_MAX)
+            # The other lines are damaged, or are the supervisor's standard error.
+            self.events.extend(fields for line in lines if (fields := line.fields).keys() >= _EVENT_KEYS)
+        self._unsent = bytearray()
+        self.read_fd, self._write_fd = os.pipe()
+        os.set_blocking(self._write_fd, False)
+
+    def send(self, describe_nodes: Callable[[], Nodes]) -> None:
+        """Begin to send a report, unless the previous one is still on its way."""
+        if not self._unsent:
+            nodes = [replace(node, last_lines=()).to_json() for node in describe_nodes()]  # not others' output
+            self._unsent += json.dumps({"nodes": nodes, "events": list(self.events)}).encode() + b"\n"
+            self.events.clear()
+            asyncio.get_running_loop().add_writer(self._write_fd, self._write)
+
+    def close(self) -> None:
+        """Close both ends."""
+        asyncio.get_running_loop().remove_writer(self._write_fd)
+        os.close(self.read_fd)
+        os.close(self._write_fd)
+
+    def _write(self) -> None:
+        with suppress(BlockingIOError):  # The pipe cannot break, because this process keeps both ends open.
+            del self._unsent[: os.write(self._write_fd, self._unsent)]
+        if not self._unsent:
+            asyncio.get_running_loop().remove_writer(self._write_fd)
 
 
 def _read(path: Path) -> bytes | None:

@@ -28,7 +28,7 @@ from nodes.control.node_status import Health, NodeSpec, NodeStatus
 from nodes.health.public_probe import digest_instance
 from nodes.telemetry.log_reader import format_time
 from orchestrator.supervisor.activity import Activity
-from orchestrator.supervisor.confinement import CredentialCopies
+from orchestrator.supervisor.confinement import CredentialCopies, StatusPipe
 from orchestrator.supervisor.events import RecordEvent
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.postmaster import read_state
@@ -161,6 +161,11 @@ class ManagedNode:
     def is_paused(self) -> bool:
         """Whether a chaos command has paused the process."""
         return bool(self._pause_reason)
+
+    @property
+    def status_pipe(self) -> StatusPipe | None:
+        """The pipe from which the node's current process reads the cluster's status, if it has one."""
+        return self._process.status_pipe if self._process else None
 
     def start(self) -> None:
         """Start the node. If it is stopping, start it as soon as it has exited."""
@@ -335,7 +340,9 @@ class ManagedNode:
             failpoint("supervisor.spawn.before-exec")
             self._copies = CredentialCopies(self.spec.copies)
             self._copies.update()
-            self._process = kind(command, output=self._output, variables=self.spec.variables)
+            self._process = kind(
+                command, output=self._output, variables=self.spec.variables, reads_status=self.spec.reads_status
+            )
         except OSError as error:
             message = f"{error.strerror}: {error.filename or command[0]}"
             self._apply(Exited(None, message))

@@ -41,6 +41,7 @@ def cluster(tmp_path_factory):
         config = cluster.folder / "cluster.yaml"
         oidc = f"{{issuer: 'http://127.0.0.1:{port}', client_id: payments, client_secret_file: certs/oidc.secret}}"
         text = re.sub(r"(?m)^  (HDFC|ICICI):\n", rf"\g<0>    oidc: {oidc}\n", config.read_text())
+        text = text.replace("\ndemo: true", "")  # so that the console is confined
         config.write_text(f"{text}\nstaff_oidc: {oidc}\nliveness: {{hung_after: 5m}}\n")
         (cluster.folder / "certs").mkdir(mode=0o700, exist_ok=True)
         (cluster.folder / "certs/oidc.secret").write_text("not-a-secret\n")

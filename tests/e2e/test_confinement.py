@@ -78,13 +78,28 @@ def test_a_confined_log_rotates_and_cluster_logs_reads_it(cluster):
     wait_until(lambda: "/login" in cluster.run("logs", "console-1", "-n", "5").stdout, "the request is logged")
 
 
-def test_doctor_says_whether_the_kernel_confines(cluster):
+def test_doctor_says_whether_the_running_processes_are_confined_whatever_it_could_do_itself(cluster):
     def status(**variables):
         output = cluster.run("doctor", "-o", "json", expect=None, **variables).stdout
         return [check["status"] for check in json.loads(output)["checks"] if check["check"] == "confinement"]
 
-    assert status() == ["ok" if landlock_version() else "warn"]
-    assert status(INTERBANK_PORTABLE="1") == ["warn"]
+    assert status() == status(INTERBANK_PORTABLE="1") == ["ok" if landlock_version() else "warn"]
+
+
+def test_an_installation_whose_processes_are_not_confined_has_a_standing_warning(tmp_path):
+    def report(command):
+        return json.loads(cluster.run(command, "-o", "json", expect=None).stdout)
+
+    with RunningCluster(tmp_path, is_web=True, has_sbi=False) as cluster:
+        text = (tmp_path / "cluster.yaml").read_text().replace("\ndemo: true", "")
+        (tmp_path / "cluster.yaml").write_text(f"{text}backups: {{directory: backups}}\n")
+        cluster.run("up", INTERBANK_PORTABLE="1")
+        wait_until(
+            lambda: "not_confined" in {found["code"] for found in report("status")["coded_warnings"]},
+            "the warning",
+        )
+        [check] = (check for check in report("doctor")["checks"] if check["check"] == "confinement")
+        assert (check["status"], "console" in check["detail"]) == ("warn", True)
 
 
 def test_a_cluster_of_release_3_0_gets_the_certificate_and_keeps_the_database_of_its_api(tmp_path):

@@ -11,6 +11,7 @@ from playwright.sync_api import expect
 
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
+from orchestrator.supervisor.confinement import CredentialCopies
 from orchestrator.supervisor.lifecycle.planner import make_plan
 from tests.support.browser import assert_accessible
 from tests.support.running_cluster import RunningCluster, environment
@@ -33,9 +34,9 @@ def exported_console(cluster, folder, *, demo):
     (folder / "cluster.yaml").write_text(text if demo else text.replace("\ndemo: true", ""))
     for name in ("certs", "users.json"):
         (folder / name).symlink_to(cluster.folder / name)
-    [command] = (
-        node.command for node in make_plan(load_config(folder / "cluster.yaml")).nodes if node.role == "console"
-    )
+    [spec] = (node for node in make_plan(load_config(folder / "cluster.yaml")).nodes if node.role == "console")
+    (folder / "state").mkdir()
+    CredentialCopies(spec.copies).update()
     address = f"localhost:{reserve_port()}"
 
     def is_ready():
@@ -43,7 +44,7 @@ def exported_console(cluster, folder, *, demo):
             return httpx.get(f"http://{address}/readyz", trust_env=False)
 
     (folder / "logs").mkdir()
-    with subprocess.Popen([*command, "--listen", address], env=environment()) as process:
+    with subprocess.Popen([*spec.command, "--listen", address], env=environment()) as process:
         try:
             wait_until(is_ready, "the console")
             yield SimpleNamespace(console_url=f"http://{address}")

@@ -31,7 +31,7 @@ import yaml
 import nodes
 from interbank import ClientError, InvalidArgument, Unauthenticated
 from interbank.v1 import account_pb2, admin_pb2, passkey_pb2, payment_pb2
-from nodes.common.platform import LANDLOCK_SIGNALS_VERSION, landlock_version, short_socket_path
+from nodes.common.platform import landlock_version, short_socket_path
 from nodes.common.waiting import poll
 from nodes.control.client import fetch_nodes, fetch_supervisor
 from nodes.rpc.context import PASSKEY_CREDENTIAL_KEY
@@ -91,7 +91,11 @@ PROOFS = {
 
 PASSWORD = "violet tram at noon"
 MEMBERS = [f"m{number}" for number in range(10)]
-CONFINED = {"api": "certs/api/api.key", "console-1": "certs/client/customer-console.key"}
+CONFINED = {
+    "api": "certs/api/api.key",
+    "console-1": "certs/client/customer-console.key",
+    "console-2": "certs/client/console.key",
+}
 LINKS = {f"--{name}-url": f"https://campus.example/{name}" for name in ("help", "imprint", "privacy")}
 KEPT_BACKUPS = 3
 
@@ -482,7 +486,8 @@ def test_a_public_process_cannot_reach_the_code_other_processes_or_unix_sockets(
         f"resource.prlimit({gateway}, resource.RLIMIT_CORE, (0, 0))",
         "socket.create_server(('127.0.0.1', 0))",
         "socket.socket(socket.AF_UNIX)",
-        *[f"os.kill({gateway}, 0)"] * (landlock_version() >= LANDLOCK_SIGNALS_VERSION),
+        f"os.kill({gateway}, 0)",
+        f"os.open('{tempfile.gettempdir()}', os.O_TMPFILE | os.O_RDWR)",
     ]
     assert attack(campus, name, attempts) == []
 
@@ -505,6 +510,22 @@ def test_a_public_process_inherits_no_secret_and_shares_no_descriptor_with_anoth
     process = psutil.Process(pids.pop(name))
     assert {"ALERT_URLS", "PATH"} & process.environ().keys() == {"PATH"}
     assert not list_open(process.pid) & set().union(*map(list_open, pids.values()))
+
+
+def test_the_staffs_console_shows_the_supervisors_warnings_and_events(campus, devices):
+    olga, _ = log_in_with(devices[0], campus.staff_url)
+    campus.run("restart", "api", check=False)
+    event = f"process {campus.node('api').pid}"
+    wait_until(lambda: event in olga.get("/overview").texts("#events td"), "the event")
+    wait_until(lambda: "cluster keys save" in olga.get("/overview").text, "a warning of the inspector")
+
+
+def test_the_staffs_console_reads_a_large_upload_without_a_temporary_file(campus, devices):
+    olga, _ = log_in_with(devices[0], campus.staff_url)
+    content = b"name,bank\n" + (b" " * 999 + b"\n") * 2345 + b"no name!,UNI\n"
+    form = {"csrf_token": olga.csrf_token("/")}
+    page = olga.request("POST", "/users/_import/file", data=form, files={"file": ("members.csv", content)})
+    assert (page.status, "2347" in "".join(page.texts("main")).replace(",", "")) == (400, True)  # its last line
 
 
 def test_the_control_socket_refuses_a_request_without_its_token(campus):

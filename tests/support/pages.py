@@ -113,6 +113,7 @@ def serve_console(
 ) -> Iterator[tuple[FaultyGateway, ConsoleOptions]]:
     """Serve the screens of a running cluster at ``address``, on the event loop of ``portal``."""
     options = console_options(*node_command(config, config.folder, config.web_members[-1]), "--listen", address)
+    options = replace(options, confine=None)  # or the test's process could never listen again
     if customers_only:
         options = replace(options, customers_only=True, demo_users=())
     server, stop = WebServer("console", options, PeerKind.CLIENT, "plain"), asyncio.Event()

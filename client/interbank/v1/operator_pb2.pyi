@@ -302,6 +302,7 @@ class GetStatusResponse(google.protobuf.message.Message):
     CLOCK_ERROR_S_FIELD_NUMBER: builtins.int
     COMMIT_LOG_LAG_MS_FIELD_NUMBER: builtins.int
     CODED_WARNINGS_FIELD_NUMBER: builtins.int
+    IS_CONFINED_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the node."""
     role: builtins.str
@@ -341,6 +342,10 @@ class GetStatusResponse(google.protobuf.message.Message):
     commit_log_lag_ms: builtins.int
     """How long this replica's commit log has been missing commits that are in the database, in milliseconds. It is 0
     while the log is complete. Only the gateway sets it.
+    """
+    is_confined: builtins.bool
+    """True if the kernel keeps the process from the files and processes of others. Only the console and the HTTP API
+    set it.
     """
     @property
     def started_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
@@ -410,9 +415,10 @@ class GetStatusResponse(google.protobuf.message.Message):
         clock_error_s: builtins.float = ...,
         commit_log_lag_ms: builtins.int = ...,
         coded_warnings: collections.abc.Iterable[Global___CodedWarning] | None = ...,
+        is_confined: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["bank", b"bank", "certificate", b"certificate", "detail", b"detail", "gateway", b"gateway", "last_backup_at", b"last_backup_at", "replica", b"replica", "started_at", b"started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "caps_digest", b"caps_digest", "certificate", b"certificate", "clock_error_s", b"clock_error_s", "coded_warnings", b"coded_warnings", "commit_log_lag_ms", b"commit_log_lag_ms", "commits", b"commits", "detail", b"detail", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "gateway", b"gateway", "instance", b"instance", "is_ready", b"is_ready", "last_backup_at", b"last_backup_at", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "replica", b"replica", "role", b"role", "started_at", b"started_at", "users_digest", b"users_digest", "version", b"version", "warnings", b"warnings"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "caps_digest", b"caps_digest", "certificate", b"certificate", "clock_error_s", b"clock_error_s", "coded_warnings", b"coded_warnings", "commit_log_lag_ms", b"commit_log_lag_ms", "commits", b"commits", "detail", b"detail", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "gateway", b"gateway", "instance", b"instance", "is_confined", b"is_confined", "is_ready", b"is_ready", "last_backup_at", b"last_backup_at", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "replica", b"replica", "role", b"role", "started_at", b"started_at", "users_digest", b"users_digest", "version", b"version", "warnings", b"warnings"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["detail", b"detail"]) -> typing.Literal["gateway", "bank"] | None: ...
 
 Global___GetStatusResponse: typing_extensions.TypeAlias = GetStatusResponse

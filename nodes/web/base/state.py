@@ -1,5 +1,6 @@
 """The state that every screen needs: the process's options and its connection to the gateway."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Annotated
 
@@ -9,6 +10,7 @@ from fastapi import Depends, Request
 from interbank.v1.checkout_pb2 import GetCheckoutResponse
 from nodes.http_server.gateway import Gateway
 from nodes.http_server.server import WebServer
+from nodes.presentation.explain import TimelineEvent
 from nodes.web.base.link_watcher import LinkWatcher
 from nodes.web.options import ConsoleOptions
 
@@ -30,6 +32,10 @@ class Console:
         default_factory=lambda: TTLCache(1024, _CACHE_S), kw_only=True
     )
     """What visitors see of the merchants whose printed codes have just been scanned, by account."""
+
+    async def list_node_events(self) -> Sequence[TimelineEvent]:
+        """Return the supervisor's latest events, oldest first. A console for customers knows none."""
+        return ()
 
     @property
     def waiting_proposals(self) -> int | None:

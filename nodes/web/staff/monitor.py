@@ -1,15 +1,16 @@
 """The recent history of the cluster, collected once for all viewers.
 
-The data comes from the supervisor, which sends a report at every change and once a second. If there is no
-supervisor, as in an exported deployment, the monitor runs the supervisor's health check itself. Times are Unix
-times in seconds.
+The data comes from the supervisor, which sends a report at every change and once a second: through a pipe,
+or in a demo through its control socket. If there is no supervisor, as in an exported deployment, the monitor runs
+the supervisor's health check itself. Times are Unix times in seconds.
 """
 
 import asyncio
+import os
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from datetime import datetime
@@ -24,6 +25,8 @@ from nodes.control.node_status import Counters, Health, NodeSpec, NodeStatus
 from nodes.control.probes import HealthProbe, create_probe
 from nodes.core.process_names import GATEWAY, LEDGER, POSTGRES
 from nodes.health.status import leaders
+from nodes.presentation.explain import TimelineEvent, parse_node_event
+from nodes.telemetry.log_reader import SUPERVISOR_EVENTS_MAX
 from nodes.telemetry.metrics import BUCKETS_MS
 from nodes.web.options import ConsoleOptions, Process
 
@@ -172,12 +175,18 @@ def _quantile_ms(counts: Sequence[int], quantile: float) -> float | None:
     return None
 
 
+def _parse_event(event: Message) -> Event:
+    return Event(datetime.fromisoformat(event["time"]), event["node"], event["event"], event["text"])
+
+
 class Monitor(History):
     """A `History` that collects its own status reports. ``get_tls`` returns the console's certificate."""
 
     def __init__(self, config: ConsoleOptions, get_tls: Callable[[], Tls]) -> None:
         super().__init__()
         self.events: deque[Event] = deque(maxlen=_EVENTS_MAX)
+        self.timeline: deque[TimelineEvent] = deque(maxlen=SUPERVISOR_EVENTS_MAX)
+        """The events that the supervisor has sent through its pipe, for the diagrams of payments."""
         self.is_supervised = False
         self._config = config
         self._get_tls = get_tls
@@ -185,9 +194,19 @@ class Monitor(History):
 
     async def run(self) -> None:
         """Collect status reports until cancelled."""
+        if self._config.status_fd is None:
+            return await self._collect(lambda: first_to_end(self._follow_status(), self._follow_events()))
+        reader = asyncio.StreamReader(limit=sys.maxsize)
+        pipe, _ = await asyncio.get_running_loop().connect_read_pipe(
+            lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(self._config.status_fd, "rb")
+        )
+        with closing(pipe):
+            return await self._collect(lambda: self._follow_pipe(reader))
+
+    async def _collect(self, follow_supervisor: Callable[[], Awaitable[object]]) -> None:
         while True:
             with suppress(OSError):
-                await first_to_end(self._follow_status(), self._follow_events())
+                await follow_supervisor()
             self.is_supervised = False
             nodes = await asyncio.gather(*map(self._probe, self._config.processes))
             was_ready = {node.name: node.is_ready for node in self.nodes}
@@ -197,6 +216,18 @@ class Monitor(History):
                     self.events.append(Event(datetime.now().astimezone(), node.name, event, node.reason))
             self.observe(nodes, time.time())
             await asyncio.sleep(1)
+
+    async def _follow_pipe(self, reader: asyncio.StreamReader) -> None:
+        """Read reports until the pipe is closed. Raises TimeoutError if the supervisor is silent."""
+        while True:
+            async with asyncio.timeout(_SUPERVISOR_TIMEOUT_S):
+                line = await reader.readline()
+            if not line.endswith(b"\n"):
+                return
+            report, self.is_supervised = parse_response(line), True
+            self.events.extend(map(_parse_event, report["events"][-_EVENTS_MAX:]))
+            self.timeline.extend(map(parse_node_event, report["events"]))
+            self.observe(read_nodes(report), time.time())
 
     async def _follow_status(self) -> None:
         async with asyncio.timeout(_SUPERVISOR_TIMEOUT_S) as silence:
@@ -213,9 +244,7 @@ class Monitor(History):
         events: deque[Event] = deque(maxlen=_EVENTS_MAX)
 
         def on_event(event: Message) -> None:
-            events.append(
-                Event(datetime.fromisoformat(event["time"]), event["node"], event["event"], event["text"])
-            )
+            events.append(_parse_event(event))
             self.events = events
 
         await self._follow({"do": "events", "count": _EVENTS_MAX, "follow": True}, on_event)

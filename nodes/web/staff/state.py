@@ -1,5 +1,7 @@
 """The state that the screens for operators and auditors need in addition to `nodes.web.base.state`."""
 
+import asyncio
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -7,6 +9,7 @@ from fastapi import Depends
 
 from nodes.health.status import oldest_in_doubt_s
 from nodes.http_server.gateway import Gateway
+from nodes.presentation.explain import TimelineEvent, read_node_events
 from nodes.web.base.state import Console, current_console
 from nodes.web.staff.demo_load import DemoLoad
 from nodes.web.staff.monitor import Monitor
@@ -21,6 +24,11 @@ class StaffConsole(Console):
     audit log."""
     monitor: Monitor
     load: DemoLoad
+
+    async def list_node_events(self) -> Sequence[TimelineEvent]:
+        """Return the supervisor's latest events, oldest first."""
+        logs = self.config.supervisor_logs
+        return await asyncio.to_thread(read_node_events, logs) if logs else list(self.monitor.timeline)
 
     @property
     def waiting_proposals(self) -> int | None:

@@ -31,11 +31,12 @@ from nodes.common.polling import until_tick_s
 from nodes.control.client import Nodes, fetch_nodes
 from nodes.health.status import RENEWAL_OVERDUE_DAYS, is_gateway_serving
 from nodes.telemetry.warning_codes import NodeWarning, WarningCode
+from orchestrator.admin.monitoring.confinement import check_confinement
 from orchestrator.admin.monitoring.drift import check_applied_settings, check_restart_needed
 from orchestrator.admin.monitoring.logins import check_member_passkeys, check_providers
 from orchestrator.admin.monitoring.public_urls import check_public_urls
 from orchestrator.admin.storage.disk_space import check_disk_space
-from orchestrator.admin.storage.recovery_risks import list_recovery_risks
+from orchestrator.admin.storage.recovery_risks import is_relied_on, list_recovery_risks
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.safeguards import refuse_test_settings, require_choices
@@ -120,12 +121,17 @@ def _check_renewals(config: ClusterConfig, _: Nodes) -> Iterator[NodeWarning]:
         yield NodeWarning(WarningCode.RENEWAL_OVERDUE, text)
 
 
+def _check_confinement(config: ClusterConfig, nodes: Nodes) -> Iterable[NodeWarning]:
+    return check_confinement(config, nodes) if is_relied_on(config) else ()
+
+
 CHECKS = (
     Check("the gateway's settings", lambda config, _: check_applied_settings(config), 10, 3, needs_gateway=True),
     Check("the public URLs", check_public_urls, 15, 3),
     Check("the disks", lambda config, _: check_disk_space(config, is_recording=True), 10, 3),
     Check("the configuration", _check_next_start, 30, 10),
     Check("the off-site copy and the saved keys", lambda config, _: list_recovery_risks(config), 5, 1),
+    Check("the confinement", _check_confinement, 30, 3),
     Check("the certificates", _check_renewals, 600, 10),
     Check("the login providers", lambda config, _: check_providers(config), 180, 30, 30, needs_gateway=True),
     Check("the passkeys", lambda config, _: check_member_passkeys(config), 900, 60, 60, needs_gateway=True),

@@ -73,6 +73,7 @@ _INSPECTION_WARNINGS = (
     WarningCode.DISK_FILLING,
     WarningCode.PROVIDER_FAILING,
     WarningCode.PASSKEYS_UNUSABLE,
+    WarningCode.NOT_CONFINED,
     WarningCode.CHECK_FAILED,
 )
 _RENEWAL_DAYS = 30

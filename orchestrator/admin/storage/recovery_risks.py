@@ -24,7 +24,7 @@ _NO_COPY = "there is no off-site copy"
 
 def list_recovery_risks(config: ClusterConfig) -> list[NodeWarning]:
     """Return the warnings for the status. Raises OSError if a key cannot be read."""
-    is_real = _is_real(config)
+    is_real = is_relied_on(config)
     warnings = list(check_copies(config, is_real=is_real))
     if (is_real or config.offsite) and (problem := explain_unsaved_keys(config)):
         warnings.append(NodeWarning(WarningCode.SAVED_KEYS_OUTDATED, problem))
@@ -87,7 +87,7 @@ def _explain_unusable_repository(config: ClusterConfig) -> str:
     return ""
 
 
-def _is_real(config: ClusterConfig) -> bool:
+def is_relied_on(config: ClusterConfig) -> bool:
     """Return whether the settings show that somebody relies on the cluster, and is not merely trying it out."""
     if config.demo or config.is_test or (config.folder.root / SANDBOX_MARKER).exists():
         return False

@@ -312,7 +312,8 @@ def _confine_spec(config: ClusterConfig, member: Member, spec: NodeSpec) -> Node
         variables += ["PGHOST", "PGPORT", "PGUSER", "PGSSLMODE"] + (
             [] if database.password_file else ["PGPASSWORD"]
         )
-    return replace(spec, copies=copies, variables=variables)
+    reads_status = member.node == CONSOLE and not member.is_customer_console
+    return replace(spec, copies=copies, variables=variables, reads_status=reads_status)
 
 
 def _console_command(config: ClusterConfig, member: Member, flags: dict[str, object]) -> list[str]:
@@ -329,7 +330,7 @@ def _console_command(config: ClusterConfig, member: Member, flags: dict[str, obj
         "checkout_url": console.checkout_url,
         "operator_name": config.operator_name,
         **config.operator.model_dump(exclude={"name"}),
-        "supervisor_logs": is_local and serves_staff and config.folder.logs,
+        "supervisor_logs": is_demo and serves_staff and config.folder.logs,
         "demo": is_demo,
         "has_mail": config.mail is not None,
         "monthly_windows": serves_staff and config.settlement.close_every == "month",
@@ -342,7 +343,7 @@ def _console_command(config: ClusterConfig, member: Member, flags: dict[str, obj
         flags |= {
             "staff_url": console.staff_url != console.checkout_url and console.staff_url,
             "passkeys_only": bool(console.staff_public_url),
-            "control_socket": is_local and config.folder.control_socket,
+            "control_socket": is_demo and config.folder.control_socket,
             "allow_demo_passwords": (is_local and config.allow_demo_passwords)
             or (is_demo and not config.exposures),
             "network_faults": config.is_test,

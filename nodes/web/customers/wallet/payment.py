@@ -1,6 +1,5 @@
 """The page of one payment. Customers see their own payments, and operators and auditors see all."""
 
-import asyncio
 from collections.abc import Sequence
 from typing import Annotated, Any
 
@@ -12,7 +11,7 @@ from interbank.v1 import admin_pb2, checkout_pb2, operator_pb2, payment_pb2
 from nodes.core.kinds import GATEWAY_ONLY, REFUNDABLE, WITHOUT_POSTING
 from nodes.core.models import Kind, Outcome, Reason
 from nodes.http_server.problems import invalid_request
-from nodes.presentation.explain import WITHOUT_PAYER, Evidence, conclude, make_timeline, read_node_events
+from nodes.presentation.explain import WITHOUT_PAYER, Evidence, conclude, make_timeline
 from nodes.web.base.pages import live, page, render
 from nodes.web.base.periods import read_months
 from nodes.web.base.sessions import CurrentSession, Session
@@ -76,13 +75,12 @@ async def _trace(console: Console, session: Session, name: str) -> Sequence[oper
 
 async def _describe(console: Console, session: Session, trace: operator_pb2.PaymentTrace) -> dict[str, Any]:
     """Return the context of a payment's page."""
-    logs = console.config.supervisor_logs
     evidence = Evidence(
         trace=trace,
         initiator=trace.initiator,
         banks=[each for each in trace.banks if each.transactions],
         errors={each.bank: each.error for each in trace.banks if each.error},
-        node_events=await asyncio.to_thread(read_node_events, logs) if logs else (),
+        node_events=await console.list_node_events(),
     )
     has_window = trace.window and session.role != "customer"
     return {

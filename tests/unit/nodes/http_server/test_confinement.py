@@ -13,7 +13,8 @@ pytestmark = pytest.mark.skipif(not landlock_version(), reason="the kernel has n
 
 def run_confined(cluster, before="", after=""):
     program = f"""
-import asyncio, pathlib, socket, ssl, threading, zoneinfo
+import asyncio, errno, fcntl, os, pathlib, signal, socket, ssl, threading, zoneinfo
+from nodes.common import platform
 from nodes.http_server.confinement import ConfinementOptions, confine
 {before}
 confine(ConfinementOptions(confine=pathlib.Path({str(cluster)!r})))
@@ -43,3 +44,30 @@ def test_a_cluster_inside_a_system_directory_stays_closed(tmp_path):
     done = run_confined(cluster, before=f"zoneinfo.reset_tzpath(['{tmp_path}'])", after=reads)
     assert done.stdout == "library\n"
     assert "PermissionError" in done.stderr
+
+
+@pytest.mark.parametrize(("error", "code"), [("EPERM", EXIT_CONFIG), ("ENOSYS", 0), ("EOPNOTSUPP", 0)])
+def test_a_filter_that_refuses_landlock_stops_the_process_and_a_kernel_without_it_does_not(tmp_path, error, code):
+    refuse = f"""
+platform._call_libc("prctl", platform._PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+platform._SYSTEM_CALLS["landlock"] = 444, 444
+platform._add_filter([platform._Refusal("landlock", error=errno.{error})])
+"""
+    assert run_confined(tmp_path, before=refuse, after="assert not platform.is_restricted()").returncode == code
+
+
+@pytest.mark.parametrize(
+    "attempt",
+    [
+        "os.kill(os.getppid(), 0)",
+        "os.kill(0, 0)",
+        "signal.pidfd_send_signal(os.pidfd_open(os.getppid()), 0)",
+        "fcntl.fcntl(os.pipe()[0], fcntl.F_SETOWN, os.getppid())",
+        "fcntl.ioctl(socket.socket(), 0x8901, os.getppid().to_bytes(4, 'little'))",
+    ],
+)
+def test_even_the_first_landlock_lets_a_process_signal_only_itself(tmp_path, attempt):
+    allowed = "assert platform.is_restricted(); os.kill(os.getpid(), 0); signal.raise_signal(signal.SIGCONT)"
+    after = f"{allowed}; print('itself'); {attempt}"
+    done = run_confined(tmp_path, before="platform.landlock_version = lambda: 1", after=after)
+    assert (done.stdout, "PermissionError" in done.stderr) == ("itself\n", True)

@@ -368,9 +368,8 @@ def test_users_without_a_usable_passkey_and_a_missing_second_approver_are_report
 
 
 @pytest.mark.parametrize(("section", "is_warned"), [("console", True), ("api", False)])
-def test_only_a_published_console_needs_a_replica_for_customers(tmp_path, monkeypatch, section, is_warned):
-    monkeypatch.setattr(checks, "landlock_version", lambda: 1)
+def test_only_a_published_console_needs_a_replica_for_customers(tmp_path, section, is_warned):
     text = "banks: {HDFC: {address: 'localhost:1'}}\ngateway: {address: 'localhost:2'}\n"
     text += f"{section}: {{address: 'localhost:3', public_url: 'https://console.example'}}"
-    results = checks._check_confinement(parse_config(text, tmp_path / "cluster.yaml"))
+    results = checks._check_confinement(parse_config(text, tmp_path / "cluster.yaml"), [])
     assert any(result.status == "warn" for result in results) is is_warned

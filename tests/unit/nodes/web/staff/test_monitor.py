@@ -1,5 +1,7 @@
 import asyncio
+import os
 from contextlib import closing
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -8,6 +10,7 @@ from nodes.common.tasks import cancel_all
 from nodes.control.codes import ReasonCode
 from nodes.control.node_status import Health, NodeSpec
 from nodes.web.staff.monitor import History, Monitor, ObservedFault, Sample
+from orchestrator.supervisor.confinement import StatusPipe
 from orchestrator.supervisor.control_server import serve_control_socket
 from orchestrator.supervisor.events import EventRecorder
 from tests.support.timing import until
@@ -101,7 +104,7 @@ async def test_the_monitor_follows_the_supervisors_status_and_events_without_pol
         async for event in recorder.read(request["count"], follow=request["follow"]):
             yield event
 
-    monitor = Monitor(SimpleNamespace(control_socket=socket), None)
+    monitor = Monitor(SimpleNamespace(control_socket=socket, status_fd=None), None)
     with closing(recorder), closing(await serve_control_socket(socket, handle)):
         recorder.write("HDFC", "started", "")
         running = asyncio.create_task(monitor.run())
@@ -111,3 +114,22 @@ async def test_the_monitor_follows_the_supervisors_status_and_events_without_pol
         await cancel_all(running)
         await asyncio.wait(handlers)
     assert ([node.name for node in monitor.nodes], len(handlers)) == (["gateway"], 2)
+
+
+async def test_a_confined_monitor_gets_every_event_but_no_output_through_a_pipe_that_it_reads_late(tmp_path):
+    nodes = [replace(gateway(0), last_lines=["a secret"])]
+    (tmp_path / "supervisor.stderr").write_text("another secret\n")
+    with closing(EventRecorder(tmp_path / "supervisor.log")) as recorder:
+        recorder.write("HDFC", "terminated", "x" * 200_000)  # more than the pipe holds
+        with closing(StatusPipe(tmp_path)) as pipe:
+            pipe.send(lambda: nodes)
+            pipe.events.append(recorder.write("HDFC", "ready", ""))
+            pipe.send(lambda: pytest.fail("reports must not pile up"))
+            monitor = Monitor(SimpleNamespace(status_fd=os.dup(pipe.read_fd)), None)
+            running = asyncio.create_task(monitor.run())
+            await until(lambda: monitor.is_supervised)
+            pipe.send(lambda: nodes)
+            await until(lambda: len(monitor.timeline) == 2)
+            await cancel_all(running)
+    assert [event.event for event in monitor.events] == ["terminated", "ready"]
+    assert [(node.name, node.last_lines) for node in monitor.nodes] == [("gateway", [])]

@@ -178,7 +178,7 @@ def test_each_setting_reaches_exactly_the_processes_that_it_concerns(config, tmp
         "--lease-duration 4s": "AXIS",
         "--retention-days 400": "gateway HDFC SBI AXIS",
         "--max-clock-offset 20s": "gateway HDFC SBI AXIS api console",
-        f"--revoked {plan.folder.revoked}": "gateway HDFC SBI AXIS console",
+        f"--revoked {plan.folder.revoked}": "gateway HDFC SBI AXIS",
         "--outgoing-proxy http://proxy:3128": "gateway api",
         f"--outgoing-proxy-credentials {tmp_path}/proxy.secret": "gateway",
         f"--outgoing-proxy-credentials {tmp_path}/state/api.credentials/proxy-credentials": "api",
