@@ -35,7 +35,8 @@ _LOCK = Path("/run/interbank-install.lock")
 @click.option(
     "--accept-loss",
     is_flag=True,
-    help="With `--keys`, ask no questions, even though the last payments before the loss may be missing.",
+    help="With `--keys`, ask no questions, even though the last payments before the loss may be missing."
+    " A script needs this option.",
 )
 @click.option(
     "--from",
@@ -96,16 +97,20 @@ def install(
     if os.geteuid():
         raise CommandError("`install` changes the system: run it with sudo")
     mode = Mode.NEW if installation else Mode.KEYS if keys_file else Mode.FROM if source else Mode.PLAIN
-    request = Request(mode=mode, yes=yes or accept_loss, needs_second_disk=not no_second_disk)
+    request = Request(
+        mode=mode,
+        yes=yes or accept_loss,
+        needs_second_disk=not no_second_disk,
+        can_accept_loss=accept_loss or sys.stdin.isatty(),
+    )
     with file_lock(_LOCK):
         job = Job(
             directory=str(source or DIRECTORY),
             actor=default_actor(),
             installation=installation,
-            keys=keys_file and read_plain_key_file(keys_file),
-            backup=backup and str(backup),
-            manifests=backup and pack_manifests(backup),
-            yes=request.yes,
+            keys=read_plain_key_file(keys_file) if keys_file else None,
+            backup=str(backup) if backup else None,
+            manifests=pack_manifests(backup) if backup else None,
             accepts_loss=accept_loss,
         )
         installer = Installer(request, job)

@@ -28,7 +28,7 @@ def hand_over(path: Path, uid: int, gid: int) -> None:
     """
     with ExitStack() as stack:
         chain = [os.open("/", _DIRECTORY)]
-        stack.callback(lambda: [os.close(fd) for fd in chain])
+        stack.callback(os.close, chain[0])
         for name in path.parts[1:]:
             with suppress(FileExistsError):
                 os.mkdir(name, 0o700, dir_fd=chain[-1])
@@ -38,6 +38,7 @@ def hand_over(path: Path, uid: int, gid: int) -> None:
                 raise CommandError(
                     f"{path} cannot be used ({error.strerror}): no part of it may be a file or a symbolic link"
                 ) from None
+            stack.callback(os.close, chain[-1])
         *parents, leaf = chain
         names, former = set(os.listdir(leaf)) - {_LOST_AND_FOUND}, os.fstat(leaf).st_uid  # noqa: PTH208
         if names and not any(fnmatch(name, sign) for name in names for sign in _SIGNS):

@@ -23,8 +23,12 @@ from orchestrator.install.layout import DIRECTORY, HOME, SITE, UNIT, USER
 from orchestrator.install.plan import Cluster, Host, Mode, Request, Stage, Step, may_hand_over
 from orchestrator.install.user import find_user, make_environment, run_as_user
 from orchestrator.install.worker import Answer, Job
+from orchestrator.output.errors import STATUS_UNKNOWN
 from orchestrator.supervisor.unit import UNIT_DIRECTORY, find_unit
 
+_NOT_SERVING = GATEWAY_DOWN | BANK_DOWN
+_HIDDEN = [(name,) for name in ("etc", "home", "root", "tmp", "usr")]
+"""The unit hides these directories from the service, or keeps it from writing to them."""
 _RECENT_S = 600
 """A cluster ships at least every five minutes, so one that has been silent for longer than this is gone."""
 
@@ -34,6 +38,8 @@ class Installer:
 
     def __init__(self, request: Request, job: Job) -> None:
         self._request, self._job = request, job
+        if request.mode is Mode.FROM:
+            _require_movable(Path(job.directory))
         if not (cluster := self._call("inspect").cluster):
             raise CommandError(f"{job.directory} could not be inspected")
         self.cluster: Cluster = cluster
@@ -50,7 +56,7 @@ class Installer:
         errors = {port: bind_error(f"0.0.0.0:{port}") or bind_error(f"[::]:{port}") for port in ports}
         paths = [] if cluster.stage is Stage.EXISTS else list(map(Path, cluster.disks))
         return Host(
-            is_serving=not any(nginx.run("systemctl", state, UNIT) for state in ("is-enabled", "is-active")),
+            is_serving=_is_serving(),
             has_old_unit=bool(self._list_old_units()),
             is_moved=DIRECTORY.resolve() == Path(self._job.directory).resolve(),
             is_occupied=DIRECTORY.is_symlink() or disks.is_used(DIRECTORY),
@@ -159,7 +165,8 @@ class Installer:
             self._call("require_silence")
         _run("systemctl", "daemon-reload")
         _run("systemctl", "enable", UNIT)
-        _run_cluster("up", failures=GATEWAY_DOWN | BANK_DOWN)
+        if _run_cluster("up", failures=_NOT_SERVING):
+            click.echo("  The cluster serves, but `sudo cluster status` shows a warning.", err=True)
 
     def _call(self, task: str, **changes: Any) -> Answer:
         """Run a task of `orchestrator.install.worker.Worker` as the service's user."""
@@ -202,6 +209,20 @@ def pack_manifests(backup: Path) -> bytes:
     return result.stdout
 
 
+def _is_serving() -> bool:
+    if any(nginx.run("systemctl", question, UNIT) for question in ("is-enabled", "is-active")):
+        return False
+    return not run_as_user(["status"], input="", capture=True).returncode & (_NOT_SERVING | STATUS_UNKNOWN)
+
+
+def _require_movable(directory: Path) -> None:
+    if directory.stat().st_uid != find_user().pw_uid or directory.parts[1:2] in _HIDDEN:
+        raise CommandError(
+            f"the service cannot use {directory}: stop that cluster, move its directory below {HOME}, and give"
+            f" it to the user {USER}"
+        )
+
+
 def _ask(question: str) -> str:
     """Ask for a secret on the terminal, or else read a line from standard input."""
     if not sys.stdin.isatty():
@@ -215,8 +236,8 @@ def _run(*command: str) -> None:
         raise CommandError(f"`{' '.join(command)}` has failed: correct that, and repeat this command.\n\n{output}")
 
 
-def _run_cluster(*arguments: str, failures: int = -1) -> None:
-    """Run a subcommand, and show its output only if it fails. ``failures`` are the exit code's bits that count."""
+def _run_cluster(*arguments: str, failures: int = -1) -> int:
+    """Run a subcommand, and return its exit code, unless that has one of the bits ``failures``."""
     result = run_as_user(arguments, input="", capture=True)
     if result.returncode in (128 + signal.SIGINT, 128 + signal.SIGTERM):
         raise KeyboardInterrupt
@@ -226,3 +247,4 @@ def _run_cluster(*arguments: str, failures: int = -1) -> None:
         raise CommandError(
             f"`cluster {arguments[0]}` has failed: correct that, and repeat this command.\n\n{output}"
         )
+    return result.returncode

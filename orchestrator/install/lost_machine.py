@@ -6,7 +6,6 @@ the newest snapshot that the repository had. A later snapshot shows that the old
 
 import os
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -115,9 +114,9 @@ def require_silence(folder: ClusterFolder, keys: Keys) -> None:
             )
 
 
-def make_options(actor: str, keys: Path, backup: Path | None, *, yes: bool, accepts_loss: bool) -> RecoveryOptions:
+def make_options(actor: str, keys: Path, backup: Path | None, *, accepts_loss: bool) -> RecoveryOptions:
     """Return the options of a recovery that shows its plan on stderr, and asks on stdin."""
-    confirm = partial(_confirm, yes=yes, accepts_loss=accepts_loss)
+    confirm = partial(_confirm, accepts_loss=accepts_loss)
     return RecoveryOptions(
         actor=actor, reason="machine lost", keys=keys, backup=backup, announce=_announce, confirm=confirm
     )
@@ -127,17 +126,12 @@ def _announce(line: str) -> None:
     click.echo(f"  {escape_unprintable(line)}", err=True)
 
 
-def _confirm(plan: RecoveryResult, *, yes: bool, accepts_loss: bool) -> None:
+def _confirm(plan: RecoveryResult, *, accepts_loss: bool) -> None:
     for line in describe_plan(plan):
         _announce(line)
-    if accepts_loss or (yes and not plan.losses):
+    if accepts_loss:
         return
-    if not sys.stdin.isatty():
-        raise CommandError(
-            "the cluster was not recovered, because later payments may have existed: provide what the warning"
-            " names if you can, or else repeat this command with --accept-loss"
-        )
-    _announce("That should be the last payment, or at most a minute or two before the machine was lost.")
+    _announce("That is the time of the last payment that has survived. Any later payment is lost.")
     if not click.confirm("Recover this history?", err=True):
         raise CommandError("the cluster was not recovered: repeat this command when you are ready")
 

@@ -62,6 +62,8 @@ class Request(Struct, frozen=True, kw_only=True):
     mode: Mode
     yes: bool = False
     needs_second_disk: bool = True
+    can_accept_loss: bool = True
+    """Whether there is a terminal on which to confirm a recovery, or the loss has been accepted in advance."""
 
 
 class Publication(Struct, frozen=True):
@@ -114,7 +116,6 @@ class Cluster(Struct, frozen=True, kw_only=True):
     lacks_mail_password: bool = False
     has_backup: bool = False
     has_shipped: bool = False
-    has_saved_keys: bool = False
     is_recovery_unfinished: bool = False
     is_download_outdated: bool = False
     """Whether the machine that was thought lost has shipped again since the recovery began."""
@@ -126,7 +127,7 @@ class Host(Struct, frozen=True, kw_only=True):
     """What root has observed."""
 
     is_serving: bool = False
-    """Whether the unit is enabled and active."""
+    """Whether the unit is enabled and active, and the gateway and the banks serve."""
     has_old_unit: bool = False
     is_moved: bool = False
     """Whether the directory of ``--from`` is already the package's."""
@@ -169,6 +170,11 @@ def decide(request: Request, cluster: Cluster, host: Host) -> Plan:
     problems += _list_disk_problems(request, cluster, host) if creates or recovers else ()
     if not (cluster.has_run or host.is_serving):
         problems += (_advise_port(host.taken[port]) for port in cluster.ports if port in host.taken)
+    if recovers and not request.can_accept_loss:
+        problems.append(
+            "a lost machine takes its last payments with it, and there is no terminal on which to confirm that:"
+            " pass --accept-loss"
+        )
     if problems:
         raise CommandError(problems[0])
     publishes = bool(cluster.publication.sites) and not error

@@ -30,7 +30,6 @@ from orchestrator.install import lost_machine, storage
 from orchestrator.install.layout import DIRECTORY
 from orchestrator.install.plan import Cluster, Publication, Stage
 from orchestrator.output.errors import sigterm_as_ctrl_c
-from orchestrator.pki.key_file import explain_unsaved_keys
 from orchestrator.supervisor.jobs.shipments import read_shipments
 from orchestrator.supervisor.lifecycle.down import stop_cluster
 
@@ -47,7 +46,6 @@ class Job(Struct, frozen=True, kw_only=True):
     backup: str | None = None
     manifests: bytes | None = None
     answers: list[str] = []
-    yes: bool = False
     accepts_loss: bool = False
 
 
@@ -74,10 +72,7 @@ class Worker:
         facts: dict[str, Any] = {"stage": stage, "is_recovery_unfinished": folder.installing.exists()}
         if stage is Stage.EXISTS:
             config = load_config(folder.config)
-            facts |= {
-                "has_run": folder.ca_certificate.exists(),
-                "has_saved_keys": not explain_unsaved_keys(config),
-            }
+            facts["has_run"] = folder.ca_certificate.exists()
             if job.installation:
                 facts["differences"] = job.installation.list_differences(folder.config)
             elif job.keys and self._keys().cluster_id != folder.read_cluster_id():
@@ -173,9 +168,7 @@ class Worker:
         if self._find_stage() in (Stage.EXISTS, Stage.REMAINS):
             raise CommandError(f"{folder.root} already contains a cluster")
         backup = Path(job.backup) if job.backup else None
-        options = lost_machine.make_options(
-            job.actor, self._key_file, backup, yes=job.yes, accepts_loss=job.accepts_loss
-        )
+        options = lost_machine.make_options(job.actor, self._key_file, backup, accepts_loss=job.accepts_loss)
         lost_machine.recover(folder, lost_machine.preview(folder, self._keys(), job.manifests), options)
 
     def require_silence(self) -> None:

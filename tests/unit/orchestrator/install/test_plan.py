@@ -78,6 +78,11 @@ def test_only_an_explicit_option_does_without_the_second_disk():
     assert "RECOVER" in steps(Mode.KEYS, PLANNED, Host(unmounted=[LOG]), needs_second_disk=False)
 
 
+def test_a_script_must_accept_the_loss_before_anything_is_recovered():
+    with pytest.raises(CommandError, match="--accept-loss"):
+        steps(Mode.KEYS, PLANNED, Host(), yes=True, can_accept_loss=False)
+
+
 def test_a_lost_clusters_second_disk_is_used_by_a_recovery_but_not_by_a_new_cluster():
     assert "RECOVER" in steps(Mode.KEYS, PLANNED, Host(used=[LOG]))
     with pytest.raises(CommandError, match=LOG):
