@@ -514,8 +514,10 @@ def test_a_public_process_inherits_no_secret_and_shares_no_descriptor_with_anoth
 
 def test_the_staffs_console_shows_the_supervisors_warnings_and_events(campus, devices):
     olga, _ = log_in_with(devices[0], campus.staff_url)
-    campus.run("restart", "api", check=False)
-    event = f"process {campus.node('api').pid}"
+    before = campus.node("console-2").pid
+    campus.run("restart", "console-2", check=False)
+    event = f"process {campus.node('console-2').pid}"
+    assert event != f"process {before}"
     wait_until(lambda: event in olga.get("/overview").texts("#events td"), "the event")
     wait_until(lambda: "cluster keys save" in olga.get("/overview").text, "a warning of the inspector")
 
