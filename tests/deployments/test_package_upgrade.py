@@ -86,7 +86,8 @@ def follow(server, heading, block=0, **values):
 
 
 def succeed(result):
-    assert result.returncode == 0, result.stdout
+    if result.returncode:
+        pytest.fail(result.stdout)
 
 
 def version(server):
@@ -113,7 +114,7 @@ def pay(server, cluster="cluster"):
 
 def require_service(site, server):
     assert "all records agree" in server.run("cluster audit")
-    assert "Campus Pay" in site.outside.run(f"curl -fsSL {MEMBERS}")
+    assert "Campus Pay" in site.outside.run(f"curl -fsS {MEMBERS}/login")
     assert is_configured(server)
 
 
@@ -149,7 +150,7 @@ def test_the_move_to_the_package_keeps_every_login_and_payment(site, server, pac
 def test_a_cluster_that_boots_without_its_second_disk_pays_and_cannot_be_upgraded(server, package):
     server.detach_second_disk()
     server.reboot()
-    server.until("cluster status")
+    server.until("cluster shell -u anna -e balance | grep €", env={"CLUSTER_PASSWORD": PASSWORD})
     assert pay(server) == 47
     before, later = version(server), make_later_package(server, package, "90", MIGRATION)
     assert follow(server, "Upgrade the cluster", NEW=later).returncode, "the backup cannot have succeeded"
