@@ -8,7 +8,7 @@ from tests.deployments.package_site import HOME, Site, build_package
 
 DIRECTORY = "/srv/payments/cluster"
 KEYS = "campus.keys.gpg"
-PASSPHRASE = {"passphrase": "violet tram at noon"}
+PASSPHRASE = {"passphrase|repeat": "violet tram at noon"}
 AS_SERVICE = f"runuser -u payments -- env --chdir={DIRECTORY}"
 SUPERVISOR = """$(cluster ps -o json | jq '.processes[] | select(.name == "supervisor").pid')"""
 
