@@ -27,7 +27,8 @@ class CommandLine:
         self.values: dict[str, Any] = {}
         self._parameters: list[click.Parameter] = []
         command: click.Command | None = cluster
-        context, rest, names = None, list(self.words), []
+        names: list[str] = []
+        context, rest = None, list(self.words)
         try:
             while command:
                 context = click.Context(command, context, **command.context_settings)

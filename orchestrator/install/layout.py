@@ -11,6 +11,5 @@ USER = "payments"
 HOME = Path("/srv/payments")
 DIRECTORY = HOME / "cluster"
 """The cluster's directory, or a symbolic link to it if the cluster is older than the package."""
-UNIT_FILE = PACKAGED_UNIT
-UNIT = UNIT_FILE.stem
+UNIT = PACKAGED_UNIT.stem
 SITE = Path("/etc/nginx/conf.d/payments.conf")

@@ -21,11 +21,6 @@ def stop() -> bool:
     return was_running
 
 
-def is_active() -> bool:
-    """Return whether the unit is running. A unit that waits for its next attempt after a failure is not."""
-    return read_state(UNIT) == "active"
-
-
 def answer(connection: socket.socket, has_stopped: bool) -> None:
     """Serve `unit.ask` until the command closes the connection. ``has_stopped`` is an earlier `stop`'s result."""
     actions: dict[bytes, Callable[[], bool | None]] = {b"start": start, b"stop": lambda: stop() or has_stopped}

@@ -66,6 +66,7 @@ def test_files_in_the_administrators_home_are_read_and_written_under_their_own_n
         sudo cluster keys save {KEYS}
         sudo cluster certs browser
         grep -c anna links.csv
+        /usr/sbin/cluster certs request till && sudo cluster certs sign till till.csr && [ -s till.crt ]
         """,
         PASSPHRASE,
     )
@@ -79,7 +80,7 @@ def test_pipes_are_handed_over_and_the_administrator_is_the_actor(server):
     server.run("cluster user add ben --account UNI --password-file <(echo green kettle on a hill)")
     server.type("""
         echo green kettle on a hill | sudo cluster shell -u ben --password-file /dev/stdin -e balance
-        sudo cluster account deposit ben@UNI 5 --reason cash
+        sudo cluster account deposit ben@UNI 5 --id first --reason cash
     """)
     assert "admin" in server.run("cluster payment ls -o json")
 
