@@ -90,10 +90,14 @@ class PayoutReader:
         [(is_found,)] = await self._query(select, run.id, run.bank)
         return bool(is_found)
 
-    async def runs_with(self, states: Iterable[PayoutState]) -> set[str]:
-        """Return the IDs of the runs that have a payout in one of the ``states``."""
-        select = "SELECT DISTINCT run_id FROM payout WHERE indexed_state = $1"
-        return {run_id for state in states for (run_id,) in await self._query(select, int(state))}
+    async def runs_awaiting_debit(self) -> set[str]:
+        """Return the IDs of the runs with a payout that is open, in doubt, or has come back without a debit."""
+        select = """
+        SELECT run_id FROM payout WHERE indexed_state IN ($1, $2)
+        UNION SELECT run_id FROM payout WHERE return_entry_id > '' AND sent_date = ''
+        """
+        rows = await self._query(select, int(PayoutState.OPEN), int(PayoutState.IN_DOUBT))
+        return {run_id for (run_id,) in rows}
 
     async def waiting_since(self, bank: str, state: PayoutState) -> int | None:
         """Return when the oldest of a bank's payouts in a state began to wait, or None if there is none.

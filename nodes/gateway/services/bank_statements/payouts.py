@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from nodes.core.closed_loop.bank_transfers import BankTransfer, StatementEntry
 from nodes.core.closed_loop.payout_entries import Run, match_payouts, may_concern_payouts, name_entry
-from nodes.core.closed_loop.payouts import Payout, PayoutState
+from nodes.core.closed_loop.payouts import Payout
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.errors import RETRY_AFTER_S, Unavailable
@@ -94,7 +94,7 @@ async def match_recorded_entries(engine: PaymentEngine) -> None:
     """
 
     async def read(bank: str, runs: list[Run], state: ReadState) -> list[BankTransfer]:
-        waiting = await state.store.tables.payouts.runs_with((PayoutState.OPEN, PayoutState.IN_DOUBT))
+        waiting = await state.store.tables.payouts.runs_awaiting_debit()
         first_date = min((run.first_date for run in runs if run.id in waiting), default=date.max.isoformat())
         reader = state.store.tables.bank_transfers
         return await reader.read_payout_problems(bank) + await reader.read_other_debits(bank, first_date)

@@ -626,6 +626,18 @@ async def test_the_rest_of_a_file_is_sent_once_its_rejected_payout_is_paid_by_ha
 
 
 @ON_BOTH_DATABASES
+@pytest.mark.parametrize("is_put_back", [False, True])
+async def test_an_unnamed_debit_for_the_rest_of_a_file_matches_even_if_all_of_it_has_returned(office, is_put_back):
+    await (payouts := Payouts(office)).start()
+    await payouts.upload(payouts.entry(-400))
+    await payouts.upload(payouts.entry(100, 1, is_return=True), payouts.entry(300, 2, is_return=True))
+    for number in (1, 2, 0) if is_put_back else (0,):
+        await payouts.resolve(number, PayoutResolution.PUT_BACK)
+    owed = {"MEMBERS": 2000} if is_put_back else {"MEMBERS": 1600, "PAYOUTS": 400}
+    assert await office.lines() == owed | {"REAL_ACCOUNT": 2000}
+
+
+@ON_BOTH_DATABASES
 async def test_a_payout_that_is_back_in_its_wallet_is_owed_once_and_what_the_wallet_lacks_is_a_loss(office):
     await office.commit(save_payouts([Payout("a" * 24, "", "alice", "HDFC", 100, 1, is_in_doubt=True)]))
     payouts = Payouts(office)
