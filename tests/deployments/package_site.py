@@ -162,7 +162,7 @@ class Server(Host):
                         answered = len(shown)
                         break
         text = shown.decode(errors="replace").replace("\r", "")
-        print(f"{self.name}$ {script.strip()}\n{text}")  # pytest shows this if the stage fails, or with -s.
+        print(f"{self.name}$ {script.strip()}\n{text}")  # noqa: T201 - pytest shows it if the stage fails
         return subprocess.CompletedProcess(script, process.returncode, text, "")
 
     def upload(self, file: Path) -> None:

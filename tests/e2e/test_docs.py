@@ -103,7 +103,7 @@ def test_commands_that_cannot_run_here_exist_with_their_options(page):
     script = "".join(block for language, block in code_blocks(page) if language == "sh")
     for target in re.findall(r"^ *make ([a-z-]+)", script, re.MULTILINE):
         assert f"\n{target}:" in (ROOT / "Makefile").read_text()
-    for line in re.findall(r"/cluster ([^;&|#\n]*)", script):
+    for line in re.findall(r"(?:/|sudo )cluster ([^;&|#\n]*)", script.replace("\\\n", "")):
         command, words = cluster_command, line.split()
         while isinstance(command, click.Group) and words and not words[0].startswith("-"):
             command = command.get_command(click.Context(command), words.pop(0))
