@@ -16,6 +16,8 @@ _IS_USABLE = (
     and shutil.disk_usage(_MEMORY).free > 3 * 2**30
     and not os.statvfs(_MEMORY).f_flag & os.ST_NOEXEC
 )
+SCRATCH_PARENT = _MEMORY if _IS_USABLE else None
+"""The ``dir`` for a `TemporaryDirectory` outside pytest."""
 
 
 @contextmanager

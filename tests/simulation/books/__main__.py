@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from tests.simulation.books.play import play
+from tests.support.scratch import SCRATCH_PARENT
 
 
 @click.command(context_settings={"show_default": True})
@@ -20,7 +21,7 @@ def main(runs: int, seed: int, days: int) -> None:
     """Play random months of a closed loop, and compare each reconciliation with an independent model."""
     started_s, seen, failed = time.monotonic(), Counter[str](), []
     for number in range(seed, seed + runs):
-        with tempfile.TemporaryDirectory() as folder:
+        with tempfile.TemporaryDirectory(dir=SCRATCH_PARENT) as folder:
             try:
                 seen += play(number, days, Path(folder))
             except Exception:

@@ -23,6 +23,7 @@ from nodes.bank.consent import TokenVerifier
 from nodes.bank.engine import BankEngine
 from nodes.bank.service import BankService
 from nodes.common.local_time import set_zone
+from nodes.common.scheduling import read_schedule
 from nodes.common.tasks import cancel_all
 from nodes.core.users.registry import Bank
 from nodes.gateway.access import Access
@@ -355,7 +356,8 @@ def running_cluster(root: Path, moment: datetime) -> Iterator[Cluster]:
     """Provide a new cluster in an empty directory, whose clock begins at ``moment``."""
     cluster = Cluster(root)
     cluster.set_time(moment)
-    with patch("time.time_ns", cluster.read_time_ns):
+    # Calls are made one at a time, so reads need not pause to leave time for payments.
+    with patch("time.time_ns", cluster.read_time_ns), patch.object(read_schedule, "DEBT_MAX_S", 0):
         try:
             cluster.create()
             yield cluster
