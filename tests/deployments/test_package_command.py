@@ -66,7 +66,7 @@ def test_files_in_the_administrators_home_are_read_and_written_under_their_own_n
         sudo cluster keys save {KEYS}
         sudo cluster certs browser
         grep -c anna links.csv
-        /usr/sbin/cluster certs request till && sudo cluster certs sign till till.csr && [ -s till.crt ]
+        /usr/sbin/cluster certs request shell && sudo cluster certs sign shell shell.csr && [ -s shell.crt ]
         """,
         PASSPHRASE,
     )
