@@ -22,7 +22,7 @@ from orchestrator.supervisor.events import SupervisorEvent
 PUBLIC_VARIABLES = (
     *("PATH", "HOME", "USER", "LOGNAME", "LANG", "LANGUAGE", "LC_*", "TZ", "TZDIR", "LD_LIBRARY_PATH"),
     *("PYTHON*", "GRPC_*", "MALLOC_*", "OPENSSL_*", "SSL_CERT_FILE", "SSL_CERT_DIR", "INTERBANK_PORTABLE"),
-    *("RES_OPTIONS", "LOCALDOMAIN"),
+    *("RES_OPTIONS", "LOCALDOMAIN", "INVOCATION_ID"),
 )
 """The patterns for the environment variables that every confined process inherits."""
 _EVENT_KEYS = {"time", "node", "event", "text"}

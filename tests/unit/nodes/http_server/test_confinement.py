@@ -46,8 +46,14 @@ def test_a_cluster_inside_a_system_directory_stays_closed(tmp_path):
     assert "PermissionError" in done.stderr
 
 
-@pytest.mark.parametrize(("error", "code"), [("EPERM", EXIT_CONFIG), ("ENOSYS", 0), ("EOPNOTSUPP", 0)])
-def test_a_filter_that_refuses_landlock_stops_the_process_and_a_kernel_without_it_does_not(tmp_path, error, code):
+@pytest.mark.parametrize(
+    ("error", "is_service", "code"),
+    [("EPERM", True, EXIT_CONFIG), ("EPERM", False, 0), ("ENOSYS", True, 0), ("EOPNOTSUPP", True, 0)],
+)
+def test_only_a_units_filter_that_hides_landlock_stops_the_process(tmp_path, monkeypatch, error, is_service, code):
+    monkeypatch.delenv("INVOCATION_ID", raising=False)
+    if is_service:
+        monkeypatch.setenv("INVOCATION_ID", "1")
     refuse = f"""
 platform._call_libc("prctl", platform._PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
 platform._SYSTEM_CALLS["landlock"] = 444, 444
