@@ -138,7 +138,7 @@ def test_a_repetition_finishes_an_installation_that_was_killed_at_each_step(site
         interrupt(server, "SIGKILL", line, NEW, delay=0)
     interrupt(server, "SIGINT", "Starting", NEW, delay=2)
     assert "create" not in take_steps(server, NEW)
-    assert "Campus" in site.outside.run(f"curl -fsSL https://{NAMES[0]}")
+    assert "Campus" in site.outside.run(f"curl -fsS https://{NAMES[0]}/login")
     assert take_steps(server, NEW) == take_steps(server, "cluster install") == []
 
 
