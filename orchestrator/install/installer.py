@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ from msgspec import DecodeError, json, structs
 from interbank.sanitize import escape_unprintable
 from nodes.common.errors import CommandError
 from nodes.health.status import format_age
-from orchestrator.admin.monitoring.status import BANK_DOWN, GATEWAY_DOWN
+from orchestrator.admin.monitoring.status import GATEWAY_DOWN
 from orchestrator.admin.storage.disks import is_on_same_disk
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import bind_error
@@ -23,10 +24,8 @@ from orchestrator.install.layout import DIRECTORY, HOME, SITE, UNIT, USER
 from orchestrator.install.plan import Cluster, Host, Mode, Request, Stage, Step, may_hand_over
 from orchestrator.install.user import find_user, make_environment, run_as_user
 from orchestrator.install.worker import Answer, Job
-from orchestrator.output.errors import STATUS_UNKNOWN
 from orchestrator.supervisor.unit import UNIT_DIRECTORY, find_unit
 
-_NOT_SERVING = GATEWAY_DOWN | BANK_DOWN
 _HIDDEN = [(name,) for name in ("etc", "home", "root", "tmp", "usr")]
 """The unit hides these directories from the service, or keeps it from writing to them."""
 _RECENT_S = 600
@@ -165,7 +164,13 @@ class Installer:
             self._call("require_silence")
         _run("systemctl", "daemon-reload")
         _run("systemctl", "enable", UNIT)
-        if _run_cluster("up", failures=_NOT_SERVING):
+        has_warning = _run_cluster("up", failures=GATEWAY_DOWN)
+        if not _is_serving():
+            raise CommandError(
+                "not all processes serve: correct the cause that `sudo cluster status` shows, and repeat this"
+                " command"
+            )
+        if has_warning:
             click.echo("  The cluster serves, but `sudo cluster status` shows a warning.", err=True)
 
     def _call(self, task: str, **changes: Any) -> Answer:
@@ -212,7 +217,10 @@ def pack_manifests(backup: Path) -> bytes:
 def _is_serving() -> bool:
     if any(nginx.run("systemctl", question, UNIT) for question in ("is-enabled", "is-active")):
         return False
-    return not run_as_user(["status"], input="", capture=True).returncode & (_NOT_SERVING | STATUS_UNKNOWN)
+    status = run_as_user(["status", "--output", "json"], input="", capture=True).stdout
+    with suppress(DecodeError, KeyError, TypeError):
+        return all(node["is_ready"] or node["state"] == "REMOTE" for node in json.decode(status)["nodes"])
+    return False
 
 
 def _require_movable(directory: Path) -> None:

@@ -127,7 +127,7 @@ class Host(Struct, frozen=True, kw_only=True):
     """What root has observed."""
 
     is_serving: bool = False
-    """Whether the unit is enabled and active, and the gateway and the banks serve."""
+    """Whether the unit is enabled and active, and all local processes serve."""
     has_old_unit: bool = False
     is_moved: bool = False
     """Whether the directory of ``--from`` is already the package's."""
