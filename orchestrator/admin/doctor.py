@@ -57,7 +57,7 @@ from orchestrator.config.safeguards import refuse_test_settings, require_choices
 from orchestrator.config.schema import OidcConfig
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_users
-from orchestrator.output.formats import format_size
+from orchestrator.output.formats import format_size, pluralize
 from orchestrator.pki.certificates import RENEWAL_WINDOW, list_certificates
 from orchestrator.pki.hmac_keys import explain_lost_key, read_hmac_key
 from orchestrator.pki.key_file import unsaved_keys_warning
@@ -101,7 +101,9 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
             CheckResult("configuration", "fail", line, "correct cluster.yaml") for line in str(error).splitlines()
         )
         return
-    yield CheckResult("configuration", "ok", f"{config.name}: a gateway and {len(config.banks)} banks")
+    yield CheckResult(
+        "configuration", "ok", f"{config.name}: a gateway and {pluralize(len(config.banks), 'bank')}"
+    )
     if config.demo:
         advice = "remove this setting from cluster.yaml before you use the cluster in production"
         yield CheckResult(
@@ -399,8 +401,8 @@ def _check_passkeys(config: ClusterConfig) -> Iterator[CheckResult]:
     if without_passkey:
         detail = f"these operators and auditors have no passkey yet: {_first_names(without_passkey)}"
         advice = (
-            "ask them to log in to the console and add a passkey; until then, anyone who knows their password"
-            " can add one"
+            "ask them to add a passkey in the console; until then, anyone who has their invitation or their"
+            " password can add one"
         )
         yield CheckResult("passkeys", "warn", detail, advice)
 
