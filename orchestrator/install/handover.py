@@ -18,6 +18,7 @@ from typing import Any, BinaryIO
 import click
 
 from nodes.common.errors import CommandError
+from nodes.common.platform import fsync_directory
 
 _LINKS_MAX = 40
 _DOCUMENT = re.compile(r"\w[\w.-]*\.(csv|xml|html|jsonl?)")
@@ -211,6 +212,7 @@ def _replace(path: Path, content: bytes) -> None:
             file.flush()
             os.fsync(descriptor)
         Path(temporary).replace(path)
+        fsync_directory(path.parent)
     finally:
         Path(temporary).unlink(missing_ok=True)
 

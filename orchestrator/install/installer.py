@@ -26,8 +26,8 @@ from orchestrator.install.user import find_user, make_environment, run_as_user
 from orchestrator.install.worker import Answer, Job
 from orchestrator.supervisor.unit import UNIT_DIRECTORY, find_unit
 
-_HIDDEN = [(name,) for name in ("etc", "home", "root", "tmp", "usr")]
-"""The unit hides these directories from the service, or keeps it from writing to them."""
+_HIDDEN = [(name,) for name in ("etc", "root", "tmp", "usr")]
+"""The service cannot see these directories, or cannot write to them."""
 _RECENT_S = 600
 """A cluster ships at least every five minutes, so one that has been silent for longer than this is gone."""
 
