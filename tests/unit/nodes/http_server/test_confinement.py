@@ -77,3 +77,13 @@ def test_even_the_first_landlock_lets_a_process_signal_only_itself(tmp_path, att
     after = f"{allowed}; print('itself'); {attempt}"
     done = run_confined(tmp_path, before="platform.landlock_version = lambda: 1", after=after)
     assert (done.stdout, "PermissionError" in done.stderr) == ("itself\n", True)
+
+
+@pytest.mark.parametrize("attempt", ["listen()", "bind(('127.0.0.1', 0))"])
+def test_a_process_that_serves_takes_no_other_port_but_still_resolves_and_connects(tmp_path, attempt):
+    before = "port = (server := socket.create_server(('127.0.0.1', 0))).getsockname()[1]"
+    uses = "socket.getaddrinfo(None, 1, flags=socket.AI_ADDRCONFIG)"
+    uses += "; socket.create_connection(('localhost', port))"
+    after = f"platform.forbid_listening(); {uses}; print('connected'); socket.socket().{attempt}"
+    done = run_confined(tmp_path, before=before, after=after)
+    assert (done.stdout, "PermissionError" in done.stderr) == ("connected\n", True)
