@@ -57,6 +57,8 @@ class Handover:
             raise CommandError(f"{path} does not exist")
         if mode and not (kind.dir_okay if stat.S_ISDIR(mode) else kind.file_okay):
             raise CommandError(f"{path} is not a {'file' if kind.file_okay else 'directory'}")
+        if mode and not (stat.S_ISREG(mode) or stat.S_ISDIR(mode)):
+            _require_own_stream(path, path.stat())
         if kind.exists and kind.file_okay and not stat.S_ISDIR(mode):
             if stat.S_ISREG(mode) and self._may("-r", path):
                 return path
@@ -160,6 +162,7 @@ class Handover:
             content = self._read(copy, path)
         if path in self._streams:
             with path.open("ab") as stream:
+                _require_own_stream(path, os.fstat(stream.fileno()))  # The name may lead elsewhere by now.
                 stream.write(content)
         elif path not in self._outputs and (mode := self._find_mode(path)):
             # The command has chosen this name, and may be captured.
@@ -215,6 +218,11 @@ def _replace(path: Path, content: bytes) -> None:
         fsync_directory(path.parent)
     finally:
         Path(temporary).unlink(missing_ok=True)
+
+
+def _require_own_stream(path: Path, status: os.stat_result) -> None:
+    if status.st_uid not in (0, _find_administrator()[0]) and not _DESCRIPTOR.fullmatch(str(path)):
+        raise CommandError(f"{path} is a pipe or a device of another user: choose another name")
 
 
 def _find_administrator() -> tuple[int, int]:

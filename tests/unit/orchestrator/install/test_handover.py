@@ -129,6 +129,25 @@ def test_pipes_are_read_and_written(handover, write):
         os.close(descriptor)
 
 
+@pytest.mark.parametrize("kind", [INPUT, OUTPUT])
+def test_a_named_pipe_of_another_user_is_refused(handover, kind):
+    os.mkfifo("pipe")
+    os.chown("pipe", ADMINISTRATOR + 1, -1)
+    with pytest.raises(CommandError):
+        handover.lend("pipe", kind)
+
+
+def test_the_administrators_named_pipe_receives_nothing_once_it_is_another_users(handover, write):
+    os.mkfifo("pipe")
+    os.chown("pipe", ADMINISTRATOR, -1)
+    write(handover.lend("pipe", OUTPUT), "keys")
+    os.chown("pipe", ADMINISTRATOR + 1, -1)
+    with os.fdopen(os.open("pipe", os.O_NONBLOCK)) as reader:
+        with pytest.raises(CommandError):
+            handover.collect()
+        assert not reader.read()
+
+
 @pytest.mark.parametrize(
     ("name", "kind"),
     [
