@@ -9,7 +9,8 @@ modification time is used.
 import json
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import chain, islice, takewhile
@@ -20,6 +21,8 @@ from typing import Any
 _TIMESTAMP = re.compile(r'(?:"ts"|"time"|^{"at"): ?"([0-9T:.Z-]+)"')
 SUPERVISOR_EVENTS_MAX = 10_000
 """How many of the supervisor's latest events are searched for those that have affected a payment."""
+_SHARED_LOGS = "supervisor", "audit"
+"""The logs whose lines are about other nodes."""
 _ROTATED_MAX = 9
 _BLOCK_BYTES = 64 * 1024
 
@@ -41,8 +44,8 @@ class LogLine:
             parsed = None
         if not isinstance(parsed, dict):
             return {"event": self.text}
-        # A replica knows only the name of its node.
-        return parsed | {"node": self.node} if self.node.startswith(f"{parsed.get('node')}-") else parsed
+        # A replica knows only the name of its node, and a captured process could claim any name.
+        return parsed | {"node": self.node} if "node" in parsed and self.node not in _SHARED_LOGS else parsed
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,18 +69,30 @@ class LogFilter:
 
 
 def read_last(
-    logs: Path, nodes: Iterable[str], where: LogFilter, count: int, ends: Mapping[Path, float] | None = None
+    logs: Path,
+    nodes: Iterable[str],
+    where: LogFilter,
+    count: int,
+    ends: Mapping[Path, float] | None = None,
+    *,
+    on_unreadable: Callable[[Path], None] | None = None,
 ) -> list[LogLine]:
     """Return the last ``count`` matching lines from the merged logs of ``nodes``, oldest first.
 
     ``ends`` maps each file to the offset at which to stop reading, because a `LogFollower` continues from there.
+    A file that may not be read raises PermissionError, or else is passed to ``on_unreadable`` and skipped.
     """
+
+    def read(path: Path, node: str) -> Iterator[LogLine]:
+        with _skipping(path, on_unreadable):
+            yield from read_reversed(path, node, (ends or {}).get(path, inf), needle)
+
     lines: list[LogLine] = []
     needle = where.request_id or where.payment_id
     for node in nodes:
         for current in _current_files(logs, node):  # separately, since stderr may be older than the whole log
             paths = [current, *(Path(f"{current}.{number}") for number in range(1, _ROTATED_MAX + 1))]
-            files = (read_reversed(path, node, (ends or {}).get(path, inf), needle) for path in paths)
+            files = (read(path, node) for path in paths)
             recent = takewhile(lambda line: line.time >= where.since, chain.from_iterable(files))
             lines += islice(filter(where.matches, recent), count)
     lines.reverse()  # so that lines with the same time stay in order
@@ -111,9 +126,12 @@ class LogFollower:
         self.ends = {path: size for path, (_, size) in self._positions.items()}
         """The initial size of each file, for `read_last`."""
 
-    def read_new(self, where: LogFilter) -> list[LogLine]:
-        """Return the matching lines that were added since the last call, oldest first."""
-        lines = chain.from_iterable(self._read_appended(path, node) for path, node in self._nodes.items())
+    def read_new(self, where: LogFilter, *, on_unreadable: Callable[[Path], None] | None = None) -> list[LogLine]:
+        """Return the matching lines that were added since the last call, oldest first. See `read_last`."""
+        lines: list[LogLine] = []
+        for path, node in self._nodes.items():
+            with _skipping(path, on_unreadable):
+                lines += self._read_appended(path, node)
         return sorted(filter(where.matches, lines), key=lambda line: line.time)
 
     def _read_appended(self, path: Path, node: str) -> list[LogLine]:
@@ -126,6 +144,16 @@ class LogFollower:
         lines, end = _read_from(path, node, start) if size > start else ([], start)
         self._positions[path] = (inode, end)
         return before_rotation + lines
+
+
+@contextmanager
+def _skipping(path: Path, on_unreadable: Callable[[Path], None] | None) -> Iterator[None]:
+    try:
+        yield
+    except PermissionError:
+        if not on_unreadable:
+            raise
+        on_unreadable(path)
 
 
 def _read_from(path: Path, node: str, start: int) -> tuple[list[LogLine], int]:

@@ -26,7 +26,7 @@ def print_log_line(line: LogLine, output: str) -> None:
     """Print a line as JSON, or as its local time, node and event followed by key=value pairs."""
     fields = line.fields
     if output == "json":
-        click.echo(json.dumps({"time": line.time, "node": line.node, **fields}, ensure_ascii=False))
+        click.echo(json.dumps({"time": line.time, "node": line.node, **fields}))
         return
     color = _LEVEL_COLORS.get(str(fields.get("level")))
     event = click.style(escape_unprintable(str(fields.get("event", ""))), fg=color)
@@ -39,7 +39,7 @@ def event_printer(output: str) -> Callable[[Mapping[str, Any]], None]:
 
     def print_event(entry: Mapping[str, Any]) -> None:
         if output == "json":
-            click.echo(json.dumps(entry, ensure_ascii=False))
+            click.echo(json.dumps(entry))
             return
         name = escape_unprintable(str(entry.get("event", "")))
         prefix = _prefix(str(entry.get("time")), entry.get("node") or "supervisor")

@@ -16,6 +16,7 @@ from operator import attrgetter
 import click
 
 from interbank.names import match_name, split_address
+from interbank.sanitize import escape_unprintable
 from nodes.common.errors import CommandError, ConfigError
 from nodes.common.failpoints import failpoint
 from nodes.common.files import atomic_write
@@ -162,7 +163,8 @@ def _has_rejected_files(node: NodeStatus) -> bool:
 
 def format_last_output(node: NodeStatus) -> str:
     """Return the last output of a node that failed to start, indented, without the line in its ``reason``."""
-    return "".join(f"  {line}\n" for line in node.last_lines if line.strip() not in node.reason)
+    lines = map(escape_unprintable, node.last_lines)  # The supervisor has already escaped the reason.
+    return "".join(f"  {line}\n" for line in lines if line.strip() not in node.reason)
 
 
 def _notify(message: str) -> None:

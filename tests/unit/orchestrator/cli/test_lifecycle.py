@@ -97,6 +97,11 @@ def test_up_shows_the_reason_for_a_failed_start_once(up_with):
     assert stderr.count("no such key") == 1
 
 
+def test_up_passes_no_control_characters_of_a_failed_node_to_the_terminal(up_with):
+    stderr = up_with(node(state="FATAL", is_ready=False, last_lines=["\x1b]52;owned\x07\x9c"])).stderr
+    assert ("owned" in stderr, stderr.replace("\n", "").isprintable()) == (True, True)
+
+
 @pytest.mark.parametrize(
     ("home", "program"), [(".", "./cluster"), ("..", "../cluster"), ("/srv", "/srv/cluster"), (None, "cluster")]
 )

@@ -1,6 +1,7 @@
 """Commands that find payments in the logs."""
 
 import json
+from pathlib import Path
 
 import pytest
 
@@ -16,6 +17,23 @@ def test_logs_about_a_payment_are_found_by_its_id_in_any_case_and_never_by_a_par
     assert payment_id in run("logs", "GATEWAY", "--payment", payment_id.upper(), "-o", "json").stdout
     rejected = run("logs", "--payment", payment_id[:8])
     assert (rejected.code, "is not a payment ID" in rejected.stderr) == (2, True)
+
+
+def test_a_log_that_may_not_be_read_is_skipped_with_a_warning(run, tmp_path, monkeypatch):
+    (tmp_path / "cluster.yaml").write_text("banks: {}")
+    (tmp_path / "logs").mkdir()
+    for name in ("gateway.log", "console.log", "console.log.1", "console.log.2"):
+        (tmp_path / "logs" / name).write_text(f"from-{name}\n")
+    real_open = Path.open
+
+    def refusing_open(path, *arguments, **options):  # No mode would keep root out.
+        if path.name == "console.log.1":
+            raise PermissionError
+        return real_open(path, *arguments, **options)
+
+    monkeypatch.setattr(Path, "open", refusing_open)
+    result = run("logs")
+    assert (result.code, result.stdout.count("from-"), "console.log.1" in result.stderr) == (0, 3, True)
 
 
 def test_the_latest_payments_of_a_user_are_listed_first(run, tmp_path):

@@ -176,3 +176,12 @@ def test_nested_fields_are_shown_as_json(capsys):
     text = json.dumps({"event": "call", "method": "Pay", "error": "no bank", "request": {"amount_minor": 5}})
     print_log_line(LogLine("2026-03-01T12:00:00.000Z", "gateway", text), "table")
     assert capsys.readouterr().out.endswith('call method=Pay error="no bank" request={"amount_minor":5}\n')
+
+
+def test_a_line_as_json_has_no_control_characters_and_cannot_claim_another_node(capsys):
+    fields = {"node": "gateway", "event": f"{ESCAPES}\x9d52\x9c\x7f"}
+    print_log_line(LogLine("", "console-2", json.dumps(fields)), "json")
+    shown = capsys.readouterr().out.rstrip("\n")
+    assert shown.isprintable()
+    assert json.loads(shown) == fields | {"time": "", "node": "console-2"}
+    assert LogLine("", "supervisor", json.dumps(fields)).fields == fields
