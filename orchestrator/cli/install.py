@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from orchestrator.install.installer import Installer
     from orchestrator.install.plan import Cluster, Mode, Step
 
-_EXISTING = click.Path(path_type=Path, exists=True, file_okay=False, resolve_path=True)
+_EXISTING = click.Path(path_type=Path, exists=True, file_okay=False)
 _LOCK = Path("/run/interbank-install.lock")
 
 
@@ -82,10 +82,9 @@ def install(
       sudo cluster install
     """
     from nodes.common.lock import file_lock
-    from orchestrator.install.installer import Installer, pack_manifests
+    from orchestrator.install.installer import Installer, pack_manifests, read_keys, resolve
     from orchestrator.install.plan import Mode, Request, decide
     from orchestrator.install.worker import Job
-    from orchestrator.pki.key_file import read_plain_key_file
 
     installation = read_installation(choices)
     if sum(map(bool, (installation, keys_file, source))) > 1:
@@ -105,11 +104,11 @@ def install(
     )
     with file_lock(_LOCK):
         job = Job(
-            directory=str(source or DIRECTORY),
+            directory=str(resolve(source) if source else DIRECTORY),
             actor=default_actor(),
             installation=installation,
-            keys=read_plain_key_file(keys_file) if keys_file else None,
-            backup=str(backup) if backup else None,
+            keys=read_keys(keys_file) if keys_file else None,
+            backup=str(resolve(backup)) if backup else None,
             manifests=pack_manifests(backup) if backup else None,
             accepts_loss=accept_loss,
         )

@@ -5,6 +5,6 @@ neither parses, follows nor writes a path there. It runs a command as the servic
 
 - `layout` names the places, and `__main__` is the program behind /usr/sbin/cluster.
 - `user` runs a command as the service's user. `command_line` finds the files that the administrator names, and
-  `handover` lends them to that user.
+  `handover` lends them to that user. `terminal` keeps root's terminal from it.
 - `service` starts and stops the systemd unit.
 """

@@ -12,6 +12,7 @@ from typing import Any
 
 import click
 
+from nodes.common.platform import set_parent_death_signal
 from orchestrator.cli.main import main
 from orchestrator.config.paths import CONFIG_NAME
 from orchestrator.install import layout, service
@@ -52,6 +53,7 @@ class _RealNames(io.TextIOWrapper):
 
 
 def _act_for_root(stage: str) -> None:
+    set_parent_death_signal()  # A SIGKILL for root's job does not reach this session.
     unit.root = socket.socket(fileno=int(os.environ.pop(ROOT_VARIABLE)))
     unit.root.set_inheritable(False)
     for name in ("stdout", "stderr"):

@@ -11,16 +11,19 @@ import shutil
 import stat
 import subprocess
 import tempfile
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO
 
 import click
 
 from nodes.common.errors import CommandError
-from nodes.common.platform import fsync_directory
+from nodes.common.platform import descriptor_path, fsync_directory
+from orchestrator.install.terminal import start_detached
 
 _LINKS_MAX = 40
+_NO_STREAMS = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
 _DOCUMENT = re.compile(r"\w[\w.-]*\.(csv|xml|html|jsonl?)")
 """The names that a command may choose in a directory of the administrator's. No shell runs such a file."""
 _DESCRIPTOR = re.compile(r"/dev/std(in|out|err)|/(dev|proc/self)/fd/\d+")
@@ -50,7 +53,7 @@ class Handover:
         """
         path = Path(os.path.abspath(name))  # noqa: PTH100 - `resolve` would follow the service's links
         try:
-            has_parent, mode = bool(self._find_mode(path.parent)), self._find_mode(path)
+            has_parent, mode = bool(_find_mode(path.parent, self._user)), _find_mode(path, self._user)
         except _ServicePath:
             return path
         if kind.exists and not mode:
@@ -60,7 +63,7 @@ class Handover:
         if mode and not (stat.S_ISREG(mode) or stat.S_ISDIR(mode)):
             _require_own_stream(path, path.stat())
         if kind.exists and kind.file_okay and not stat.S_ISDIR(mode):
-            if stat.S_ISREG(mode) and self._may("-r", path):
+            if stat.S_ISREG(mode) and _may("-r", path, self._user):
                 return path
             self._copy_in(path)
         elif not kind.dir_okay:
@@ -119,7 +122,7 @@ class Handover:
 
     def _create_directory(self, path: Path) -> None:
         for directory in (*reversed(path.parents), path):
-            if not self._find_mode(directory):
+            if not _find_mode(directory, self._user):
                 directory.mkdir(mode=0o700)
                 with suppress(PermissionError):  # The file system of a USB stick may have no owners.
                     os.lchown(directory, *_find_administrator())
@@ -130,24 +133,17 @@ class Handover:
 
     def _require_access(self, path: Path) -> Path:
         nearest = next(each for each in (path, *path.parents) if os.path.lexists(each))
-        if not self._may("-r" if nearest == path else "-w", nearest):
+        if not _may("-r" if nearest == path else "-w", nearest, self._user):
             raise CommandError(f"the cluster cannot use {path}: {self._advice}")
         return path
 
     def _open_copy(self, path: Path, flags: int = 0) -> int:
-        """Open a copy without following a link in any part of its path, and without waiting for a FIFO."""
-        descriptor = os.open(self._stage, os.O_DIRECTORY | os.O_NOFOLLOW)
-        for index, name in enumerate(path.parts[1:], start=2):
-            kind, parent = flags if index == len(path.parts) else os.O_DIRECTORY, descriptor
-            try:
-                descriptor = os.open(name, kind | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent)
-            except FileNotFoundError:
-                raise
-            except OSError:
-                raise _tampered() from None
-            finally:
-                os.close(parent)
-        return descriptor
+        try:
+            return _open_below(self._stage, path, flags)
+        except FileNotFoundError:
+            raise
+        except OSError:
+            raise _tampered() from None
 
     def _deliver(self, path: Path) -> None:
         try:
@@ -164,39 +160,76 @@ class Handover:
             with path.open("ab") as stream:
                 _require_own_stream(path, os.fstat(stream.fileno()))  # The name may lead elsewhere by now.
                 stream.write(content)
-        elif path not in self._outputs and (mode := self._find_mode(path)):
+        elif path not in self._outputs and (mode := _find_mode(path, self._user)):
             # The command has chosen this name, and may be captured.
             if not stat.S_ISREG(mode) or path.read_bytes() != content:
                 raise CommandError("another file has this name, so delete it or choose another directory")
         elif content != self._outputs.get(path):
             _replace(path, content)
 
-    def _find_mode(self, path: Path) -> int:
-        """Return the ``st_mode`` of what ``path`` leads to, or 0 if it is missing. Raises `_ServicePath`.
 
-        The service can still take a name that is missing, as in /tmp, so root may only rename a file to that name.
-        """
-        if _DESCRIPTOR.fullmatch(str(path)):
-            return stat.S_IFIFO if path.exists() else 0
-        place, rest, links, mode = Path("/"), list(path.parts[1:]), 0, stat.S_IFDIR
-        while rest:
-            place = Path(os.path.normpath(place / rest.pop(0)))
-            try:
-                mode = (status := place.lstat()).st_mode
-            except (FileNotFoundError, NotADirectoryError):
-                return 0
-            # In a sticky directory, nobody can replace another user's file.
-            is_shared = stat.S_ISDIR(mode) and mode & (stat.S_IWGRP | stat.S_IWOTH) and not mode & stat.S_ISVTX
-            if status.st_uid == self._user.pw_uid or (is_shared and self._may("-w", place)):
-                raise _ServicePath(f"{place} is under the control of the service")
-            if stat.S_ISLNK(mode):
-                if (links := links + 1) > _LINKS_MAX:
-                    raise CommandError(f"{path} is a loop of symbolic links")
-                place, rest, mode = place.parent, [*place.readlink().parts, *rest], stat.S_IFDIR
-        return mode
+@contextmanager
+def open_named(path: Path, user: pwd.struct_passwd) -> Iterator[Path]:
+    """Yield a path with which root itself can read what the administrator has named. Raises `CommandError`.
 
-    def _may(self, test: str, path: Path) -> bool:
-        return subprocess.call(["/usr/bin/test", test, path], **as_user(self._user)) == 0  # noqa: S603
+    If the service's ``user`` controls any part of ``path``, no part of it may be a symbolic link.
+    """
+    path, is_safe = Path(os.path.abspath(path)), False  # noqa: PTH100
+    with suppress(_ServicePath):
+        is_safe = bool(_find_mode(path, user))
+    try:
+        descriptor = os.open(path, os.O_PATH) if is_safe else _open_below(Path("/"), path, 0)
+    except OSError as error:
+        raise CommandError(
+            f"{path} cannot be used ({error.strerror}): the service can change this path, so name one without"
+            " symbolic links"
+        ) from None
+    try:
+        yield descriptor_path(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _open_below(root: Path, path: Path, flags: int) -> int:
+    """Open ``path`` inside ``root`` without following any link, or waiting for a FIFO. Raises OSError."""
+    descriptor = os.open(root, os.O_DIRECTORY | os.O_NOFOLLOW)
+    for index, name in enumerate(path.parts[1:], start=2):
+        kind, parent = flags if index == len(path.parts) else os.O_DIRECTORY, descriptor
+        try:
+            descriptor = os.open(name, kind | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent)
+        finally:
+            os.close(parent)
+    return descriptor
+
+
+def _find_mode(path: Path, user: pwd.struct_passwd) -> int:
+    """Return the ``st_mode`` of what ``path`` leads to, or 0 if it is missing. Raises `_ServicePath`.
+
+    The service can still take a name that is missing, as in /tmp, so root may only rename a file to that name.
+    """
+    if _DESCRIPTOR.fullmatch(str(path)):
+        return stat.S_IFIFO if path.exists() else 0
+    place, rest, links, mode = Path("/"), list(path.parts[1:]), 0, stat.S_IFDIR
+    while rest:
+        place = Path(os.path.normpath(place / rest.pop(0)))
+        try:
+            mode = (status := place.lstat()).st_mode
+        except (FileNotFoundError, NotADirectoryError):
+            return 0
+        # In a sticky directory, nobody can replace another user's file.
+        is_shared = stat.S_ISDIR(mode) and mode & (stat.S_IWGRP | stat.S_IWOTH) and not mode & stat.S_ISVTX
+        if status.st_uid == user.pw_uid or (is_shared and _may("-w", place, user)):
+            raise _ServicePath(f"{place} is under the control of the service")
+        if stat.S_ISLNK(mode):
+            if (links := links + 1) > _LINKS_MAX:
+                raise CommandError(f"{path} is a loop of symbolic links")
+            place, rest, mode = place.parent, [*place.readlink().parts, *rest], stat.S_IFDIR
+    return mode
+
+
+def _may(test: str, path: Path, user: pwd.struct_passwd) -> bool:
+    with start_detached(["/usr/bin/test", test, str(path)], **_NO_STREAMS, **as_user(user)) as process:
+        return process.wait() == 0
 
 
 def as_user(user: pwd.struct_passwd) -> dict[str, Any]:

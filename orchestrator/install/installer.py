@@ -19,11 +19,13 @@ from orchestrator.admin.storage.disks import is_on_same_disk
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import bind_error
 from orchestrator.install import disks, nginx
-from orchestrator.install.handover import as_user
+from orchestrator.install.handover import as_user, open_named
 from orchestrator.install.layout import DIRECTORY, HOME, SITE, UNIT, USER
 from orchestrator.install.plan import Cluster, Host, Mode, Request, Stage, Step, may_hand_over
+from orchestrator.install.terminal import start_detached
 from orchestrator.install.user import find_user, make_environment, run_as_user
 from orchestrator.install.worker import Answer, Job
+from orchestrator.pki.key_file import read_plain_key_file
 from orchestrator.supervisor.unit import UNIT_DIRECTORY, find_unit
 
 _HIDDEN = [(name,) for name in ("etc", "root", "tmp", "usr")]
@@ -179,7 +181,7 @@ class Installer:
         with os.fdopen(os.memfd_create("job"), "w+b") as job:
             job.write(json.encode(structs.replace(self._job, task=task, **changes)))
             job.seek(0)
-            with subprocess.Popen(  # noqa: S603
+            with start_detached(
                 [sys.executable, "-I", "-m", "orchestrator.install.worker", str(job.fileno())],
                 stdin=None if task == "recover" else subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
@@ -187,7 +189,6 @@ class Installer:
                 cwd="/",
                 env=make_environment(user),
                 umask=0o077,
-                start_new_session=True,  # The service's user must not be able to type into root's terminal.
                 **as_user(user),
             ) as process:
                 try:
@@ -205,10 +206,23 @@ class Installer:
         return answer
 
 
+def resolve(path: Path) -> Path:
+    """Return the real path of a directory that the administrator has named, without the service's links."""
+    with open_named(path, find_user()) as opened:
+        return opened.readlink()
+
+
+def read_keys(path: Path) -> bytes:
+    """Return the unencrypted key file that the administrator has named."""
+    with open_named(path, find_user()) as opened:
+        return read_plain_key_file(path, opened=opened)
+
+
 def pack_manifests(backup: Path) -> bytes:
     """Return a tar archive of backups without their databases, since the service may be unable to read them."""
-    command = ["tar", "--create", "--exclude=state", "--exclude=*.part", "--directory", str(backup), "."]
-    result = subprocess.run(command, capture_output=True, check=False)  # noqa: S603
+    command = ["tar", "--create", "--exclude=state", "--exclude=*.part", "."]
+    with open_named(backup, find_user()) as opened:
+        result = subprocess.run(command, cwd=opened, capture_output=True, check=False)  # noqa: S603
     if result.returncode:
         raise CommandError(f"{backup} cannot be read: {result.stderr.decode(errors='replace').strip()}")
     return result.stdout

@@ -10,7 +10,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import click
@@ -20,6 +20,7 @@ from orchestrator.config.paths import CONFIG_NAME
 from orchestrator.install import layout, service
 from orchestrator.install.command_line import CommandLine
 from orchestrator.install.handover import Handover, as_user
+from orchestrator.install.terminal import start_detached
 
 STAGE_VARIABLE = "_CLUSTER_STAGE"
 """Tells the command where the copies of the administrator's files are."""
@@ -41,7 +42,7 @@ def run_as_user(
 ) -> subprocess.CompletedProcess[str]:
     """Run `cluster` with ``arguments`` as the service's user, on the installed cluster, and wait for it.
 
-    The command shares this process's terminal, unless ``input`` replaces its stdin, or ``capture`` collects its
+    The command gets a relay of this terminal, unless ``input`` replaces its stdin, or ``capture`` collects its
     stdout and stderr as text. The files in ``arguments`` are handed over, and `up`, `down` and `restart` go
     through systemd. ``has_stopped`` tells `down` that the caller has just stopped the unit.
 
@@ -60,7 +61,7 @@ def run_as_user(
         handover.release()
         outer.chmod(0o711)
         ours, theirs = map(stack.enter_context, socket.socketpair(type=socket.SOCK_SEQPACKET))
-        process = subprocess.Popen(  # noqa: S603 - this program
+        command = start_detached(
             [sys.executable, "-I", "-m", "orchestrator.install", *line.words],
             stdin=None if input is None else subprocess.PIPE,
             stdout=subprocess.PIPE if capture else None,
@@ -73,9 +74,9 @@ def run_as_user(
             pass_fds=[theirs.fileno()],
             **as_user(user),
         )
-        theirs.close()
-        threading.Thread(target=service.answer, args=(ours, has_stopped), daemon=True).start()
-        with process, _leaving_signals_to(process):
+        with command as process, _leaving_signals_to(process):
+            theirs.close()
+            threading.Thread(target=service.answer, args=(ours, has_stopped), daemon=True).start()
             stdout, stderr = process.communicate(input)
             handover.collect()
     code = process.returncode
@@ -104,11 +105,14 @@ def make_environment(user: pwd.struct_passwd) -> dict[str, str]:
 
 @contextmanager
 def _leaving_signals_to(process: subprocess.Popen[str]) -> Iterator[None]:
-    """Outlive the command, so that its files are delivered and deleted. The terminal itself sends it Ctrl-C."""
+    """Outlive the command, so that its files are delivered and deleted."""
 
     def forward(number: int, _: object) -> None:
         if number in (signal.SIGTERM, signal.SIGHUP):
             process.send_signal(number)
+        elif process.returncode is None:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, number)  # as a terminal would
 
     numbers = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP)
     previous = {number: signal.signal(number, forward) for number in numbers}

@@ -88,12 +88,13 @@ def read_key_file(path: Path) -> Files:
     return _unpack(read_plain_key_file(path), path)
 
 
-def read_plain_key_file(path: Path) -> bytes:
+def read_plain_key_file(path: Path, *, opened: Path | None = None) -> bytes:
     """Return the unencrypted bytes of a valid key file, which may be a pipe. Raises `CommandError` or OSError.
 
-    If the file is encrypted, the process asks for its passphrase, but only the first time.
+    If the file is encrypted, the process asks for its passphrase, but only the first time. ``opened`` is another
+    way to the same file, which is read instead of ``path``.
     """
-    content = _read(path)
+    content = _read(opened or path)
     plain = _unlock(content, path) if is_encrypted(content) else content
     _unpack(plain, path)
     return plain

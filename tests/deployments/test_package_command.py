@@ -91,6 +91,9 @@ def test_a_link_that_the_service_has_planted_gives_it_nothing_of_roots(server):
     assert server.attempt(f"cluster user hash-password --password-file {DIRECTORY}/planted").returncode
     server.attempt(f"cluster certs browser {DIRECTORY}/planted")
     assert server.read("/etc/shadow") == before
+    server.run(f"cluster keys save /root/plain.keys && {AS_SERVICE} ln -s /etc latest")
+    refused = server.attempt(f"cluster install --keys /root/plain.keys --backup {DIRECTORY}/latest")
+    assert (refused.returncode, f"{DIRECTORY}/latest" in refused.stderr) == (1, True)
 
 
 def test_a_directory_that_the_service_cannot_reach_is_refused_before_anything_is_made(server):

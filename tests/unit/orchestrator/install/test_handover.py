@@ -2,13 +2,14 @@
 
 import os
 import pwd
+from pathlib import Path
 
 import click
 import pytest
 
 from nodes.common.errors import CommandError
 from orchestrator.install.command_line import CommandLine
-from orchestrator.install.handover import Handover
+from orchestrator.install.handover import Handover, open_named
 
 INPUT = click.Path(exists=True, dir_okay=False)
 OUTPUT = click.Path(dir_okay=False)
@@ -95,6 +96,21 @@ def test_a_path_that_the_service_controls_is_left_to_the_service(handover, home,
     (home / "served/link").symlink_to(home / "secret")
     (home / "shortcut").symlink_to("served")
     assert handover.lend(name, kind) == home / name
+
+
+def test_root_itself_follows_only_links_that_the_service_cannot_change(home, service):
+    (home / "served").mkdir()
+    os.chown(home / "served", service.pw_uid, -1)
+    (home / "served/keys").write_text("keys")
+    (home / "served/link").symlink_to(home)
+    (home / "hers").symlink_to("secret")
+    for name, text in {"served/keys": "keys", "hers": "secret"}.items():
+        with open_named(Path(name), service) as opened:
+            (home / "served/keys").unlink(missing_ok=True)
+            assert opened.read_text() == text
+    for name in ("served/link", "served/link/secret"):
+        with pytest.raises(CommandError), open_named(Path(name), service):
+            pass
 
 
 def test_a_link_that_appears_at_an_outputs_name_is_replaced_and_not_followed(handover, home, write):
