@@ -40,7 +40,7 @@ from orchestrator.admin.monitoring.confinement import check_confinement
 from orchestrator.admin.monitoring.drift import check_applied_settings, check_drift
 from orchestrator.admin.monitoring.logins import check_member_passkeys, list_redirect_uris, probe_provider
 from orchestrator.admin.monitoring.public_urls import check_public_urls
-from orchestrator.admin.monitoring.status import describe_nodes, exit_code, summarize
+from orchestrator.admin.monitoring.status import NEEDS_ATTENTION, describe_nodes, exit_code, summarize
 from orchestrator.admin.registry import demo_passwords
 from orchestrator.admin.registry.providers import declare_provider
 from orchestrator.admin.registry.users import has_served, is_running, list_users
@@ -569,7 +569,8 @@ def _check_deployment(config: ClusterConfig) -> Iterator[CheckResult]:
 def _check_nodes(nodes: Nodes, advice: str = "run `cluster status` for details") -> Iterator[CheckResult]:
     advisories = [warning for node in nodes for warning in node.warnings if warning.code in REAL_MONEY_WARNINGS]
     nodes = [replace(node, warnings=[it for it in node.warnings if it not in advisories]) for node in nodes]
-    if exit_code(nodes):
+    code = exit_code(nodes)
+    if code & ~NEEDS_ATTENTION or (code and not all(node.is_ready for node in nodes)):  # Warnings follow below.
         causes = [f"{node.name}: {node.reason}" for node in nodes if node.reason]
         yield CheckResult("nodes", "fail", summarize(nodes), advice)
         yield from (CheckResult("nodes", "fail", cause) for cause in causes)

@@ -267,6 +267,7 @@ def test_a_warning_about_the_real_money_is_not_a_failure(folder, monkeypatch, co
     monkeypatch.setattr(checks, "describe_nodes", lambda _: nodes)
     monkeypatch.setattr(checks, "find_unlisted_running", lambda _: [])
     assert {result.status for result in problems(folder)} == statuses
+    assert len(problems(folder)) == 1, "the nodes themselves are fine"
 
 
 def test_a_fault_that_fails_the_status_fails_the_doctor(folder, monkeypatch):
