@@ -72,7 +72,7 @@ async def plan(
         if not payout.left_out
     ]
     if not payouts:
-        raise FailedPrecondition("there is nobody to pay: the preview shows why each account is left out")
+        raise FailedPrecondition("there is nobody to pay: nothing is due, or every account is left out of the run")
     await engine.query(partial(_begin_plan, run))
     for page in pages(payouts, PAGE):
         await engine.query(partial(_commit, save_payouts(page)))
