@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Self
 if TYPE_CHECKING:  # `cluster status` and the supervisor import this module, and do not load protobuf.
     from interbank.v1.operator_pb2 import GetStatusResponse
 
+NEW_DISK_ADVICE = "With the package, `sudo cluster install` prepares a new disk"
+
 
 class WarningCode(StrEnum):
     """A condition that needs an operator's attention. The values are public, so never rename a member."""

@@ -34,6 +34,7 @@ from nodes.core.process_names import GATEWAY
 from nodes.recovery.manifest import Backup, find_backups
 from nodes.recovery.replay import Heads
 from nodes.storage.commit_log import NO_SERIAL, list_timelines, read_end
+from nodes.telemetry.warning_codes import NEW_DISK_ADVICE
 from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.storage.recovery_risks import explain_unknown_address, list_recovery_risks
 from orchestrator.backup.log_gap import explain_gap, locate_logs
@@ -395,7 +396,9 @@ def _require_logs(root: Path, members: list[str]) -> _Source:
             return source
     except OSError as error:
         raise CommandError(f"the commit log in {root} cannot be read ({error.strerror}): check its disk") from None
-    raise CommandError(f"there is no commit log in {root}: mount its disk, or run the gateway on this host")
+    raise CommandError(
+        f"there is no commit log in {root}: mount its disk, or run the gateway on this host. {NEW_DISK_ADVICE}"
+    )
 
 
 def _list_logs(root: Path, members: list[str]) -> _Source | None:

@@ -72,7 +72,7 @@ def install(
     For a new installation, pass the options of `cluster init`. The command asks for the passwords of the storage
     and the mail server, or reads them from standard input, one per line. With `--keys`, it brings back the cluster
     of a lost machine. Without options, it brings the certificate, the site and the service in line with
-    cluster.yaml.
+    cluster.yaml. Unless you pass `--yes`, it then also prepares a new second disk, and checks the mail password.
 
     \b
     Examples:
@@ -111,6 +111,7 @@ def install(
             backup=str(resolve(backup)) if backup else None,
             manifests=pack_manifests(backup) if backup else None,
             accepts_loss=accept_loss,
+            repairs=request.repairs,
         )
         installer = Installer(request, job)
         steps, error = decide(request, installer.cluster, installer.observe())

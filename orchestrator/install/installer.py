@@ -55,7 +55,9 @@ class Installer:
         ports = {port for port in public if not nginx.holds_port(port)}
         ports |= set() if cluster.has_run else {port for port in cluster.ports if 0 < port < 2**16}
         errors = {port: bind_error(f"0.0.0.0:{port}") or bind_error(f"[::]:{port}") for port in ports}
-        paths = [] if cluster.stage is Stage.EXISTS else list(map(Path, cluster.disks))
+        paths = list(map(Path, cluster.disks))
+        if cluster.stage is Stage.EXISTS:
+            paths = list(map(Path, cluster.closed)) if self._request.repairs else []
         return Host(
             is_serving=_is_serving(),
             has_old_unit=bool(self._list_old_units()),

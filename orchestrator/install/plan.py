@@ -65,6 +65,15 @@ class Request(Struct, frozen=True, kw_only=True):
     can_accept_loss: bool = True
     """Whether there is a terminal on which to confirm a recovery, or the loss has been accepted in advance."""
 
+    @property
+    def repairs(self) -> bool:
+        """Whether to examine the disks and the mail login of an existing cluster.
+
+        Somebody must read the plan, because the service names the directories that it is given. An upgrade
+        therefore never does this, and so it cannot hang on a disk either.
+        """
+        return self.mode is Mode.PLAIN and not self.yes
+
 
 class Publication(Struct, frozen=True):
     """The arguments of `orchestrator.deploy.host.render_site`."""
@@ -114,6 +123,7 @@ class Cluster(Struct, frozen=True, kw_only=True):
     has_run: bool = False
     knows_storage: bool = False
     lacks_mail_password: bool = False
+    """Whether there is no password, or one that the mail server refuses."""
     has_backup: bool = False
     has_shipped: bool = False
     is_recovery_unfinished: bool = False
@@ -141,7 +151,7 @@ class Host(Struct, frozen=True, kw_only=True):
     """Why a port is not available. The ports that nginx holds for itself are left out."""
     unmounted: list[str] = []
     used: list[str] = []
-    """The `Cluster.disks` that already contain files."""
+    """The `Cluster.disks` that already contain files. For an existing cluster, only closed ones are examined."""
 
 
 class Plan(NamedTuple):
@@ -178,10 +188,13 @@ def decide(request: Request, cluster: Cluster, host: Host) -> Plan:
     if problems:
         raise CommandError(problems[0])
     publishes = bool(cluster.publication.sites) and not error
+    disk_error = next(_list_disk_problems(request, cluster, host), "") if request.repairs else ""
+    prepares = cluster.closed and (creates or recovers or (request.repairs and not disk_error))
+    backs_up = finishes or (sets_up and not disk_error and (prepares or not cluster.has_backup))
     needed = {
         # A new cluster comes after the storage and the certificate, so that a mistyped name can still be changed.
         Step.STORAGE: sets_up and cluster.storage and not cluster.knows_storage,
-        Step.DIRECTORIES: (creates or recovers) and cluster.closed,
+        Step.DIRECTORIES: prepares,
         Step.RECOVER: recovers,
         Step.CERTIFICATE: publishes and not host.has_certificate,
         Step.CREATE: creates,
@@ -190,13 +203,13 @@ def decide(request: Request, cluster: Cluster, host: Host) -> Plan:
         Step.MOVE: moves,
         Step.START: creates or recovers or moves or not host.is_serving,
         Step.AUDIT: finishes,
-        Step.BACKUP: finishes or (sets_up and not cluster.has_backup),
-        Step.SHIP: cluster.storage and (finishes or (sets_up and not cluster.has_shipped)),
+        Step.BACKUP: backs_up,
+        Step.SHIP: cluster.storage and (backs_up or (sets_up and not (disk_error or cluster.has_shipped))),
     }
     steps = [step for step, is_needed in needed.items() if is_needed]
     if cluster.has_run:  # A cluster that is in service starts even if certbot or nginx fails.
         steps.sort(key=lambda step: step not in (Step.MOVE, Step.START))
-    return Plan(steps, error)
+    return Plan(steps, error or disk_error)
 
 
 def _list_refusals(request: Request, cluster: Cluster, host: Host) -> Iterator[str]:
@@ -226,9 +239,10 @@ def _list_refusals(request: Request, cluster: Cluster, host: Host) -> Iterator[s
     if cluster.differences and mode is Mode.KEYS:
         yield f"these keys belong to another cluster than the one in {DIRECTORY}, which is never overwritten"
     if cluster.differences:
+        restart = "`sudo cluster restart`. For a public URL or a disk, then also run " if cluster.has_run else ""
         yield (
             f"the cluster in {DIRECTORY} is never overwritten, and differs in {', '.join(cluster.differences)}:"
-            " to change a setting, edit its cluster.yaml, and run `sudo cluster install` without options"
+            f" to change a setting, edit its cluster.yaml, and run {restart}`sudo cluster install` without options"
         )
 
 
@@ -260,6 +274,8 @@ def _list_disk_problems(request: Request, cluster: Cluster, host: Host) -> Itera
             f"{path} is not empty, and may belong to a lost cluster: bring that cluster back with --keys FILE, or"
             " choose another directory"
         )
+    for path in host.used if request.repairs else ():
+        yield f"{path} contains files that the user {USER} cannot use: move them away, and repeat this command"
     for path in cluster.closed:
         if not may_hand_over(path):
             yield (

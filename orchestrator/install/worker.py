@@ -3,33 +3,39 @@
 Root passes a `Job` in an anonymous file, and reads an `Answer` from stdout.
 """
 
+import asyncio
 import os
 import shutil
 import subprocess
 import sys
 import time
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import click
+from aiosmtplib import SMTPAuthenticationError
 from msgspec import Struct, json, structs
 
 from interbank.names import split_address
 from nodes.common.errors import CommandError, ConfigError
 from nodes.common.files import atomic_write
 from nodes.common.platform import set_parent_death_signal
+from nodes.security.mail_server import MailError, MailSettings
 from nodes.storage.errors import DatabaseError
-from orchestrator.admin.storage.disks import read_backup_place
+from orchestrator.admin.storage.disks import find_backup_directory, read_backup_place
 from orchestrator.backup.keys import Keys, find_keys
 from orchestrator.config.cluster_yaml import load_config, parse_config
 from orchestrator.config.installation import Installation
 from orchestrator.config.paths import CONFIG_NAME, ClusterFolder
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.deploy.host import describe_sites
-from orchestrator.install import lost_machine, storage
+from orchestrator.install import lost_machine, nginx, storage
 from orchestrator.install.layout import DIRECTORY
 from orchestrator.install.plan import Cluster, Publication, Stage
 from orchestrator.output.errors import sigterm_as_ctrl_c
+from orchestrator.supervisor.jobs.backup_monitor import find_newest_backup
 from orchestrator.supervisor.jobs.shipments import read_shipments
 from orchestrator.supervisor.lifecycle.down import stop_cluster
 
@@ -47,6 +53,8 @@ class Job(Struct, frozen=True, kw_only=True):
     manifests: bytes | None = None
     answers: list[str] = []
     accepts_loss: bool = False
+    repairs: bool = False
+    """See `orchestrator.install.plan.Request.repairs`."""
 
 
 class Answer(Struct, frozen=True):
@@ -62,9 +70,7 @@ class Worker:
 
     def __init__(self, job: Job) -> None:
         self._job, self._folder = job, ClusterFolder(Path(job.directory))
-        descriptor = os.memfd_create("keys")
-        os.write(descriptor, job.keys or b"")
-        self._key_file = Path(f"/proc/self/fd/{descriptor}")
+        self._key_file = _keep_in_memory(job.keys or b"")
 
     def inspect(self) -> Answer:
         """Report the facts, and change nothing."""
@@ -87,6 +93,10 @@ class Worker:
             config = self._config()
             if config.offsite:
                 storage.require_reachable(config)
+            if (mail := config.mail_settings) and not nginx.resolves(host := split_address(mail.server)[0]):
+                raise CommandError(
+                    f"the mail server {host} does not resolve: correct --mail-server, and repeat this command"
+                )
         else:
             return Answer(cluster=Cluster(**facts))
         return Answer(cluster=self._describe(config, Cluster(**facts)))
@@ -108,11 +118,18 @@ class Worker:
         paths = filter(None, (config.commit_log_root, config.backup_directory))
         disks = [path for path in paths if not folder.relative(path)]
         # A disk that hangs must not keep an upgrade from starting the cluster.
-        closed = [] if cluster.has_run else [path for path in disks if not _is_writable(path)]
+        examined = disks if self._job.repairs or not cluster.has_run else []
+        closed = [path for path in examined if not _is_writable(path)]
+        has_backup = read_backup_place(folder) is not None
+        if has_backup and self._job.repairs and not closed:
+            has_backup = find_newest_backup(find_backup_directory(config)) is not None
         if self._job.backup and not os.access(self._job.backup, os.R_OK | os.X_OK):
             closed.append(Path(self._job.backup))
         members = [member for member in (*config.members, *config.web_members) if member.is_local]
         has_password = mail and mail.password_file.exists() and mail.password_file.stat().st_size
+        if mail and has_password and (self._job.repairs or self._job.installation):
+            with suppress(MailError):  # Another password would not help.
+                has_password = _can_log_in(mail)
         return structs.replace(
             cluster,
             name=config.operator_name,
@@ -124,7 +141,7 @@ class Worker:
             knows_storage=storage.is_known(config),
             mail_server=mail.server if mail else "",
             lacks_mail_password=bool(mail and not has_password),
-            has_backup=read_backup_place(folder) is not None,
+            has_backup=has_backup,
             has_shipped=shipments.setting == config.offsite and shipments.has_backup and shipments.shipped_s > 0,
         )
 
@@ -158,9 +175,21 @@ class Worker:
         shutil.rmtree(staged)
 
     def set_mail_password(self) -> None:
-        """Store the only answer as the mail server's password."""
-        if mail := self._config().mail_settings:
-            atomic_write(mail.password_file, f"{self._job.answers[0]}\n".encode())
+        """Store the only answer as the mail server's password, if the server accepts it."""
+        if not (mail := self._config().mail_settings):
+            return
+        password = f"{self._job.answers[0]}\n".encode()
+        advice = f"The settings are in {self._folder.config}. To postpone mail, give an empty password"
+        try:
+            is_accepted = _can_log_in(replace(mail, password_file=_keep_in_memory(password)))
+        except MailError as error:
+            raise CommandError(f"{error}, and repeat this command. {advice}") from None
+        if not is_accepted:
+            raise CommandError(
+                f"the mail server {mail.server} refuses this password for {mail.username or mail.sender}: repeat"
+                f" this command with the right one, or set `mail.username`. {advice}"
+            )
+        atomic_write(mail.password_file, password)
 
     def recover(self) -> None:
         """Recover the cluster of a lost machine, but never one that has run here."""
@@ -199,6 +228,23 @@ class Worker:
             if DIRECTORY.exists():
                 DIRECTORY.rmdir()
             DIRECTORY.symlink_to(root)
+
+
+def _keep_in_memory(secret: bytes) -> Path:
+    descriptor = os.memfd_create("secret")
+    os.write(descriptor, secret)
+    return Path(f"/proc/self/fd/{descriptor}")
+
+
+def _can_log_in(mail: MailSettings) -> bool:
+    """Return whether the mail server accepts the password. Raises `MailError` for any other problem."""
+    try:
+        asyncio.run(mail.check())
+    except MailError as error:
+        if isinstance(error.__cause__, SMTPAuthenticationError):
+            return False
+        raise
+    return True
 
 
 def _is_writable(path: Path) -> bool:

@@ -23,6 +23,7 @@ NEW = (
 )
 KEYS = "cluster install --keys /share/campus.keys.gpg"
 PASSPHRASE = "nine lanterns"
+YES = {"Go on": "y"}
 TRACES = "find /srv/payments /mnt/second /etc/nginx /etc/systemd/system -printf '%p %U %s\\n' | sort"
 # Sends a signal to the command as soon as it prints a line that begins as given.
 INTERRUPTER = """
@@ -101,6 +102,7 @@ def test_a_name_that_does_not_resolve_changes_nothing(site, server):
     refuse(server, NEW, NAMES[1])
     site.point_names_at(server)
     refuse(server, NEW.replace("storage.example.org", "nowhere.example.org"), "nowhere.example.org")
+    refuse(server, NEW.replace("smtp.example.org", "smpt.example.org"), "smpt.example.org")
 
 
 @pytest.mark.parametrize("port", [80, 443, 5080])
@@ -129,6 +131,7 @@ def test_a_site_that_nginx_rejects_is_taken_back(server):
     server.write("/etc/nginx/conf.d/other.conf", "upstream payments_5080_staff { server 127.0.0.1:1; }")
     interrupt(server, "SIGINT", "Obtaining", NEW)
     interrupt(server, "SIGKILL", "Creating", NEW)
+    fail(server, NEW, MAIL_SERVER, "wrong")
     fail(server, NEW, "nginx", MAIL_PASSWORD)
     server.run("nginx -t && rm /etc/nginx/conf.d/other.conf")
 
@@ -146,6 +149,32 @@ def test_other_options_never_change_the_cluster(server):
     before = server.read("/srv/payments/cluster/cluster.yaml")
     fail(server, NEW.replace("EUR", "CHF"), "--currency")
     assert server.read("/srv/payments/cluster/cluster.yaml") == before
+
+
+def test_a_changed_public_url_is_served_after_a_restart_and_a_plain_installation(site, server):
+    site.point_names_at(server, (*NAMES, "office.campus.example"))
+    for old, new in (NAMES[1], "office.campus.example"), ("office.campus.example", NAMES[1]):
+        server.run(f"sed -i s/{old}/{new}/ /srv/payments/cluster/cluster.yaml")
+        server.type("sudo cluster restart || [ $? = 16 ]; sudo cluster install", YES)
+        assert "Campus" in site.outside.run(f"curl -fsS https://{new}/login")
+
+
+def test_a_repetition_replaces_a_mail_password_that_the_server_refuses(server):
+    server.run("echo outdated > /srv/payments/cluster/mail.secret")
+    assert take_steps(server, "cluster install --yes") == []
+    assert take_steps(server, NEW, MAIL_PASSWORD) == ["mail"]
+    assert take_steps(server, NEW) == []
+
+
+def test_a_new_second_disk_is_prepared_by_the_administrator_but_not_by_an_upgrade(server):
+    server.detach_second_disk()
+    assert server.try_typing("sudo cluster install", YES).returncode
+    server.run("test ! -e /mnt/second/payments && mv /share/disks/2 /share/disks/failed && mkdir /share/disks/2")
+    server.attach_second_disk()
+    server.run("cluster install --yes && test ! -e /mnt/second/payments")
+    server.type("sudo cluster install", YES)
+    server.run("cluster ship && cluster recover --rehearse")
+    server.until("! cluster status --output json | grep -E 'commit_log_unwritable|backup_missing'")
 
 
 def test_a_captured_service_gets_no_directory_of_the_system(server):

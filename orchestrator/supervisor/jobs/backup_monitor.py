@@ -15,7 +15,7 @@ from nodes.common.location import MANIFEST
 from nodes.common.polling import until_tick_s
 from nodes.control.node_status import NodeStatus
 from nodes.health.status import format_age
-from nodes.telemetry.warning_codes import NodeWarning, WarningCode
+from nodes.telemetry.warning_codes import NEW_DISK_ADVICE, NodeWarning, WarningCode
 from orchestrator.supervisor.jobs.schedule import JobRecord, JobRunner
 
 _SCAN_INTERVAL_S = 4.0
@@ -51,7 +51,7 @@ def check_newest_backup(directory: Path, newest_s: float | None, expected_s: flo
     """
     if newest_s is None or newest_s < expected_s - _CLOCK_SLACK_S:
         problem = "contains no backup" if newest_s is None else "no longer contains the last backup"
-        text = f"{directory} {problem}: mount its disk if necessary, and run `cluster backup`"
+        text = f"{directory} {problem}: mount its disk if necessary, and run `cluster backup`. {NEW_DISK_ADVICE}"
         return NodeWarning(WarningCode.BACKUP_MISSING, text)
     if (age_s := time.time() - newest_s) > 86_400 + _GRACE_S:
         text = f"the last backup in {directory} is {format_age(age_s)} old: run `cluster backup`"

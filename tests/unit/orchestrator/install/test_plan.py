@@ -95,7 +95,7 @@ def test_nothing_is_ever_created_or_recovered_over_an_existing_cluster(mode):
         cluster = replace(
             LIVE, has_run=has_run, is_recovery_unfinished=is_unfinished, is_download_outdated=is_outdated
         )
-        plan = decide(Request(mode=mode), replace(cluster, closed=[LOG]), host)
+        plan = decide(Request(mode=mode, yes=True), replace(cluster, closed=[LOG]), host)
         assert not {Step.CREATE, Step.RECOVER, Step.DIRECTORIES} & {*plan.steps}
 
 
@@ -126,6 +126,21 @@ def test_an_upgrade_asks_nothing_and_needs_neither_dns_nor_disk_nor_storage():
     host = Host(has_certificate=True, unresolved=["pay.example.org"], unmounted=[LOG], taken={5080: "in use"})
     assert decide(Request(mode=Mode.PLAIN, yes=True), cluster, host) == ([Step.START, Step.SITE], "")
     assert steps(Mode.PLAIN, cluster, READY) == "STORAGE MAIL SHIP"
+
+
+def test_a_new_second_disk_gets_its_directories_and_a_backup_that_is_shipped():
+    assert steps(Mode.PLAIN, replace(LIVE, closed=[LOG]), READY) == "DIRECTORIES BACKUP SHIP"
+    assert steps(Mode.PLAIN, replace(LIVE, has_backup=False), READY) == "BACKUP SHIP"
+
+
+@pytest.mark.parametrize(
+    ("path", "facts"), [(LOG, {"unmounted": [LOG]}), (LOG, {"used": [LOG]}), ("/etc/cron.d/x", {})]
+)
+def test_an_existing_cluster_gets_only_an_empty_directory_on_a_second_disk_but_starts_anyway(path, facts):
+    host = replace(READY, is_serving=False, **facts)
+    plan = decide(Request(mode=Mode.PLAIN), replace(LIVE, closed=[path]), host)
+    assert plan.steps == [Step.START]
+    assert path in plan.error
 
 
 def test_a_cluster_in_service_starts_even_if_it_cannot_be_published():
