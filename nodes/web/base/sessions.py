@@ -62,8 +62,8 @@ from nodes.web.base.targets import allowed_target
 
 _CONFIRM_INTERVAL_S = 2.0
 _UPLOAD_BYTES_MAX = 24 * 1024 * 1024
-MultiPartParser.spool_max_size = _UPLOAD_BYTES_MAX  # A confined console has no directory for temporary files.
 """More than the largest bank statement, whose own limit has a clearer error."""
+MultiPartParser.spool_max_size = _UPLOAD_BYTES_MAX  # A confined console has no directory for temporary files.
 _CONFIRM_TIMEOUT_S = 1.0
 _BEFORE_REQUIRED_PASSKEY = "/security", "/activity", "/logout", cookies.APPROVAL_PATH
 
