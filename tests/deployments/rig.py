@@ -24,6 +24,7 @@ OLD, NEW = "2.0", "new"
 OLD_COMMIT = "c767c733"
 UNPACKAGED = "3.1"
 """The last release without a Debian package. Only `Host.check_out` accepts it."""
+_UNPACKAGED_COMMIT = "2830091d"
 
 HERE = Path(__file__).resolve().parent
 NOW = "date -u +%FT%T.%6NZ"
@@ -168,7 +169,7 @@ class Host:
         """Replace the source files at ``at`` with the files of a release."""
         archive = {
             OLD: f"git -c tar.umask=022 archive {OLD_COMMIT} ':!tests'",
-            UNPACKAGED: "git -c tar.umask=022 archive ce8a319f1 ':!tests'",
+            UNPACKAGED: f"git -c tar.umask=022 archive {_UNPACKAGED_COMMIT} ':!tests'",
             NEW: "git ls-files -zco --exclude-standard ':!tests' | tar -c --null --ignore-failed-read -T -",
         }[release]
         with tempfile.TemporaryDirectory(dir=self.rig.share) as folder:

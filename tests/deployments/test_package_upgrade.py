@@ -123,8 +123,7 @@ def test_release_3_1_serves_from_a_checkout(site, server):
     server.check_out(UNPACKAGED, "/opt/interbank")
     server.type(INSTALL_UNPACKAGED)
     cluster = f"{AS_PAYMENTS} ./cluster"
-    server.until(f"{cluster} status")
-    server.run(f"{cluster} keys save ../campus-keys.tar.gz")
+    server.until(f"{cluster} keys save ../campus-keys.tar.gz && {cluster} status")
     server.run(f"""
         echo '{PASSWORD}' | {cluster} user add anna --account UNION
         {cluster} user add cafe --invite --account UNION --merchant Café
