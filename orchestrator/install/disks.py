@@ -52,9 +52,9 @@ def hand_over(path: Path, uid: int, gid: int) -> None:
         # The directory itself comes last, because its owner tells a repetition whose files to take.
         for parent in reversed(parents):
             status = os.fstat(parent)
-            if status.st_uid != former or status.st_mode & 0o001:
+            # Only a cluster's files show that their owner was the service. An empty directory can be anybody's.
+            is_ours = bool(names) if former else len(os.listdir(parent)) == 1  # noqa: PTH208
+            if status.st_uid != former or status.st_mode & 0o001 or not is_ours:
                 break
-            if former == 0 and len(os.listdir(parent)) > 1:  # noqa: PTH208
-                break  # Root's directory contains more than the path that was created above.
             os.fchown(parent, uid, gid)
         os.fchown(leaf, uid, gid)

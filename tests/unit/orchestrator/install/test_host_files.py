@@ -65,6 +65,19 @@ def test_a_surviving_disk_changes_its_owner_but_nothing_that_it_links_to(disk):
     assert {(disk / name).stat().st_uid for name in ("soft", "hard")} == {OLD}
 
 
+@needs_root
+@pytest.mark.parametrize(("owner", "neighbours"), [(OLD, ["notes"]), (OLD, []), (0, ["notes"])])
+def test_an_empty_directory_does_not_bring_somebodys_private_directory_with_it(disk, owner, neighbours):
+    (home := disk / "bob").mkdir(mode=0o700)
+    (home / "empty").mkdir()
+    for name in neighbours:
+        (home / name).touch()
+    for path in disk.rglob("*"):
+        os.chown(path, owner, owner)
+    hand_over(home / "empty", NEW, NEW)
+    assert home.stat().st_uid == owner
+
+
 @pytest.mark.parametrize("name", ["link", "link/backups", "www"])
 def test_neither_a_link_nor_somebody_elses_files_are_handed_over(disk, name):
     (disk / "www").mkdir()
