@@ -185,3 +185,11 @@ def test_a_line_as_json_has_no_control_characters_and_cannot_claim_another_node(
     assert shown.isprintable()
     assert json.loads(shown) == fields | {"time": "", "node": "console-2"}
     assert LogLine("", "supervisor", json.dumps(fields)).fields == fields
+
+
+@pytest.mark.parametrize(
+    ("time", "text"), [("", "[" * 200_000), ("9999-12-31T23:59:59-23:00", "[")], ids=["deep", "late"]
+)
+def test_a_line_that_is_nested_too_deeply_or_dated_too_late_is_still_shown(capsys, time, text):
+    print_log_line(LogLine(time, "console-2", text), "table")
+    assert text in capsys.readouterr().out
