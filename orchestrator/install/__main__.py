@@ -5,6 +5,7 @@ Root runs only `cluster install` itself. For any other command, it runs this mod
 
 import io
 import os
+import pwd
 import socket
 import sys
 from contextlib import suppress
@@ -23,7 +24,7 @@ from orchestrator.supervisor import unit
 
 
 class _Launcher(click.Command):
-    """Passes all arguments on, including `--help` and a request for completions."""
+    """Passes all arguments on, including `--help`."""
 
     def main(self, *_: Any, **__: Any) -> int:  # type: ignore[override]
         line = CommandLine(sys.argv[1:])
@@ -64,7 +65,17 @@ def _act_for_root(stage: str) -> None:
             os.chdir(directory)
 
 
+def _become_nobody() -> None:
+    nobody = pwd.getpwnam("nobody")
+    os.chdir("/")
+    os.setgroups([])
+    os.setgid(nobody.pw_gid)
+    os.setuid(nobody.pw_uid)
+
+
 if __name__ == "__main__":
+    if os.geteuid() == 0 and "_CLUSTER_COMPLETE" in os.environ:
+        _become_nobody()  # Root's shell evaluates the answer, so neither the service nor its files may affect it.
     if os.geteuid() == 0 and sys.argv[1:2] != ["install"]:
         main(_Launcher("cluster"))
     if STAGE_VARIABLE in os.environ:

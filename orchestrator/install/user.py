@@ -28,7 +28,7 @@ ROOT_VARIABLE = "_CLUSTER_ROOT_FD"
 """Tells the command the file descriptor of `unit.root`."""
 _MEMORY = Path("/run")
 _KEPT = re.compile(
-    r"CLUSTER_(?!HOME$).*|_CLUSTER_COMPLETE|COMP_.*|(COLOR)?TERM|NO_COLOR|COLUMNS|LINES|LANG(UAGE)?|LC_.*|TZ"
+    r"CLUSTER_(?!HOME$).*|(COLOR)?TERM|NO_COLOR|COLUMNS|LINES|LANG(UAGE)?|LC_.*|TZ"
     r"|TMPDIR|AWS_.*|(?i:(https?|no)_proxy)"
 )
 

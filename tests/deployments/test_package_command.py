@@ -101,14 +101,22 @@ def test_a_directory_that_the_service_cannot_reach_is_refused_before_anything_is
     server.run(f"[ ! -e {HOME}/copies ]")
 
 
-def test_ctrl_c_exit_codes_and_completions_pass_through(server):
+def test_ctrl_c_and_exit_codes_pass_through(server):
     interrupted = server.attempt("timeout --preserve-status --signal=INT 10 cluster status -w")
     assert (interrupted.returncode, "Traceback" in interrupted.stderr) == (130, False)
     assert server.attempt("cluster down --no-such-option").returncode == 2
     server.run("cluster down --help")
     assert state(server) == "active"
-    request = {"_CLUSTER_COMPLETE": "bash_complete", "COMP_WORDS": "cluster restart U", "COMP_CWORD": "2"}
-    assert "UNI" in server.run("cluster", env=request)
+
+
+def test_the_service_has_no_say_in_the_completions_of_roots_shell(server):
+    def complete(words):
+        request = {"_CLUSTER_COMPLETE": "bash_complete", "COMP_WORDS": words, "COMP_CWORD": str(words.count(" "))}
+        return server.run("cluster", cwd=DIRECTORY, env=request)
+
+    assert "restart" in complete("cluster resta")
+    # Only root and the service could read the names of the nodes.
+    assert "UNI" not in complete("cluster restart U") + complete(f"cluster restart -f {DIRECTORY}/cluster.yaml U")
 
 
 def test_restart_replaces_the_supervisor_unless_the_configuration_is_invalid(server):
