@@ -13,9 +13,11 @@ from cryptography import x509
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.common.platform import listening_pid
+from nodes.common.waiting import Deadline, poll
 from orchestrator.deploy.host import render_site
 from orchestrator.install.layout import SITE
 from orchestrator.install.plan import Publication
+from orchestrator.supervisor.unit import systemctl
 
 _MAIN = Path("/etc/nginx/nginx.conf")
 _CERTIFICATES = Path("/etc/letsencrypt/live")
@@ -24,6 +26,7 @@ _PENDING = SITE.with_suffix(".pending")
 """A file that exists from the first change until nginx has loaded the changes."""
 _CONNECTIONS, _FILES = 8192, 16384
 """With Debian's limits, the connections that the site allows to one address would be all that nginx has."""
+_RELOAD_TIMEOUT_S = 30
 _HEADER = "# `cluster install` and every upgrade rewrite this file. The version before is kept as {}.\n"
 _CERTBOT = "certbot certonly --nginx --non-interactive --agree-tos --register-unsafely-without-email"
 
@@ -149,5 +152,26 @@ def _is_active() -> bool:
 
 
 def _load() -> None:
+    """Start or reload nginx, and wait until new connections get the new configuration."""
+    previous = _list_workers()
     if output := run("systemctl", "enable", "nginx") or run("systemctl", "reload-or-restart", "nginx"):
         raise CommandError(f"nginx does not start: `journalctl -u nginx` shows why.\n\n{output}")
+    # A reload only sends a signal. If nginx cannot apply the configuration, its previous workers carry on.
+    if not poll(lambda: not any(map(_is_listening, previous)), deadline=Deadline(_RELOAD_TIMEOUT_S)):
+        raise CommandError(
+            "nginx still uses its previous configuration: correct the cause that /var/log/nginx/error.log shows,"
+            " and repeat this command"
+        )
+
+
+def _list_workers() -> list[psutil.Process]:
+    master = int(systemctl("show", "--property=MainPID", "--value", "nginx").stdout.strip() or 0)
+    with suppress(psutil.NoSuchProcess):
+        return psutil.Process(master).children() if master else []
+    return []
+
+
+def _is_listening(worker: psutil.Process) -> bool:
+    with suppress(psutil.NoSuchProcess):
+        return any(each.status == psutil.CONN_LISTEN for each in worker.net_connections("tcp"))
+    return False

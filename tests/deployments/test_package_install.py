@@ -159,6 +159,16 @@ def test_a_changed_public_url_is_served_after_a_restart_and_a_plain_installation
         assert "Campus" in site.outside.run(f"curl -fsS https://{new}/login")
 
 
+def test_a_site_that_nginx_accepts_but_cannot_load_is_an_error(server):
+    server.run("systemd-run --collect --unit squatter python3 -m http.server 8099")
+    server.until("curl -s localhost:8099")
+    server.write("/etc/nginx/conf.d/other.conf", "server { listen 8099; }")
+    server.run("echo '# outdated' >> /etc/nginx/conf.d/payments.conf")
+    fail(server, "cluster install --yes", "nginx")
+    server.run("rm /etc/nginx/conf.d/other.conf && systemctl stop squatter")
+    assert take_steps(server, "cluster install --yes") == ["site"]
+
+
 def test_a_repetition_replaces_a_mail_password_that_the_server_refuses(server):
     server.run("echo outdated > /srv/payments/cluster/mail.secret")
     assert take_steps(server, "cluster install --yes") == []
