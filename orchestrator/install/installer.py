@@ -56,6 +56,8 @@ class Installer:
         ports |= set() if cluster.has_run else {port for port in cluster.ports if 0 < port < 2**16}
         errors = {port: bind_error(f"0.0.0.0:{port}") or bind_error(f"[::]:{port}") for port in ports}
         paths = list(map(Path, cluster.disks))
+        if self._request.mode is Mode.NEW:  # A captured service could report other directories as closed.
+            paths = list(map(Path, dict.fromkeys((*cluster.disks, *cluster.closed))))
         if cluster.stage is Stage.EXISTS:
             paths = list(map(Path, cluster.closed)) if self._request.repairs else []
         return Host(
@@ -77,6 +79,7 @@ class Installer:
     def describe(self, step: Step) -> str:
         """Return the plan's sentence for a step."""
         cluster = self.cluster
+        hosts = " and ".join(cluster.publication.hosts)
         source = self._job.backup or "the off-site repository"
         if cluster.silence_s is not None:
             source += f", which was last written {format_age(max(0, cluster.silence_s))} ago"
@@ -85,14 +88,14 @@ class Installer:
             {
                 Step.STORAGE: f"Get access to {cluster.storage}, and create the off-site repository.",
                 Step.DIRECTORIES: f"Give {' and '.join(cluster.closed)} to the user {USER}.",
-                Step.CERTIFICATE: f"Obtain a TLS certificate for {' and '.join(cluster.publication.hosts)}."
+                Step.CERTIFICATE: f"Obtain a TLS certificate for {hosts}."
                 " This accepts the terms of certbot's authority, by default Let's Encrypt.",
                 Step.CREATE: f"Create the cluster {cluster.name} in {DIRECTORY}.",
                 Step.MAIL: f"Ask for the password of the mail server {cluster.mail_server}.",
                 Step.RECOVER: f"Recover {cluster.name} from {source}."
                 + (" Make sure that the old machine is off." if is_recent else ""),
                 Step.MOVE: f"Back up and stop {self._job.directory}, delete its unit, and link {DIRECTORY} to it.",
-                Step.SITE: f"Write the nginx site {SITE}, and raise nginx's limits if they are too low.",
+                Step.SITE: f"Publish {hosts} with the nginx site {SITE}, and raise nginx's limits if needed.",
                 Step.START: f"Start the service {UNIT}, now and at every boot.",
                 Step.AUDIT: "Audit the records.",
                 Step.BACKUP: "Take a backup.",
