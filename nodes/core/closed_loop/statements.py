@@ -257,7 +257,8 @@ class _Books:
         if self.account and _precedes_start(part, entries, account):
             earlier = self._judge(part, entries, add_days(account.first_date, 1))
             verdict = verdict if earlier.fault else earlier
-        if not verdict.fault:
+        # If a part may begin where the account ends, the guess below would hide its new credits from staff.
+        if verdict.fault in (None, RefusalCode.MAY_REPEAT_ENTRY):
             return verdict
         # Another export may have lost or gained a reference. That is only a guess, so it still needs a correction.
         loose = self._judge(part, self._pair(stated, is_loose=True), account.first_date)

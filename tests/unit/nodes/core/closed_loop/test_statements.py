@@ -358,3 +358,10 @@ def test_a_reversal_takes_back(entries, first_fields, expected):
     first, *others = rows = records(*entries)
     pairs = find_reversed([replace(first, **first_fields), *others], [row.id for row in others])
     assert pairs == ({} if expected is None else {rows[-1].id: rows[expected].id})
+
+
+def test_the_rest_of_a_day_is_not_taken_for_known_entries_whose_references_have_changed():
+    account, rest = Account(), part(0, FEE, A)
+    account.upload(part(0, FEE, entry("")))
+    assert account.upload(rest) == "MAY_REPEAT_ENTRY -20"
+    assert account.upload(rest, difference_minor=-20) == "KD"
