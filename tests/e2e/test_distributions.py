@@ -136,7 +136,7 @@ def test_the_server_has_every_module_template_static_file_and_migration(server):
     expected = {
         str(path.relative_to(ROOT))
         for path in sources
-        if path.is_file() and path.suffix != ".pth" and "__pycache__" not in path.parts
+        if path.is_file() and path.suffix != ".pth" and path.parent.name not in ("__pycache__", "debian")
     }
     assert {name for name in files(server) if not name.startswith(VENDOR)} == {*expected, "nodes_vendor.pth"}
 
