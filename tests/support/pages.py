@@ -112,8 +112,9 @@ def serve_console(
     portal: BlockingPortal, config: ClusterConfig, address: str, *, customers_only: bool = False
 ) -> Iterator[tuple[FaultyGateway, ConsoleOptions]]:
     """Serve the screens of a running cluster at ``address``, on the event loop of ``portal``."""
-    options = console_options(*node_command(config, config.folder, config.web_members[-1]), "--listen", address)
-    options = replace(options, confine=None)  # or the test's process could never listen again
+    # As in a demo, the console is not confined, or the test's process could never listen again.
+    member = replace(config.web_members[-1], injects_faults=True)
+    options = console_options(*node_command(config, config.folder, member), "--listen", address)
     if customers_only:
         options = replace(options, customers_only=True, demo_users=())
     server, stop = WebServer("console", options, PeerKind.CLIENT, "plain"), asyncio.Event()

@@ -26,6 +26,7 @@ def test_no_other_file_uses_what_only_linux_has():
         *(ROOT / "nodes").rglob("*.py"),
         *(ROOT / "orchestrator").rglob("*.py"),
     }
+    files -= {*(ROOT / "orchestrator/install").glob("*.py")}  # Only the Debian package runs these.
     found = {path.relative_to(ROOT).as_posix() for path in files if LINUX_ONLY.search(path.read_text())}
     assert found == {"nodes/common/platform.py"}
 
