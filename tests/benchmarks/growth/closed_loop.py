@@ -43,6 +43,7 @@ _STEADY_PAYMENTS_MAX = 500_000
 _PAYERS, _CALLERS, _BATCH_SIZE = 40, 4, 250
 _SAMPLES = 10
 _NO_RESULTS = 'class="empty'
+_STALL_IBAN = "NL91ABNA0417164300"
 _DAY = timedelta(days=1)
 _TILL_ID = api_key_id(till_key(MERCHANT))
 
@@ -245,8 +246,13 @@ def measure_report(history: History, _: Settings) -> Iterator[Figure]:
 
     with history.serving() as shop, shop.browser(OPERATOR) as browser:
         nodes, file = NodeMemory(shop), shop.folder.root.with_name("month.csv")
-        for title, path in (("page", "/settlement/"), ("payouts page", "/payouts/new?window=")):
-            duration_s = _load_s(browser, f"{path}{window}", _euros(books.balance_minor(MERCHANT, month)))
+        # The history has paid out every closed month by hand, so even a stall with an IBAN is owed nothing.
+        shop.run("user", "iban", MERCHANT, "--set", _STALL_IBAN, "--account-holder", "Stall")
+        for title, path, expected in (
+            ("page", f"/settlement/{window}", _euros(books.balance_minor(MERCHANT, month))),
+            ("payouts page", f"/payouts/new?window={window}", _NO_RESULTS),
+        ):
+            duration_s = _load_s(browser, path, expected)
             yield Figure(duration_title(f"The month's {title}"), history.payments, duration_s)
         cost = run_command(shop, "settlement", "export", str(window), str(file))
         require_balances(file.read_bytes())
