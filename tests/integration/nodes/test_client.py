@@ -115,7 +115,8 @@ def test_a_client_that_logged_in_before_a_fork_works_in_both_processes(nodes):
 
 
 def test_a_fork_that_grpc_cannot_survive_is_an_error_with_a_remedy(nodes):
-    child, parent = run(nodes, PROGRAM + FORK, GRPC_ENABLE_FORK_SUPPORT="0")
+    # Like a worker of multiprocessing, the child skips the finalizers, which would enter the broken copy of gRPC.
+    child, parent = run(nodes, PROGRAM + FORK + "os._exit(0)", GRPC_ENABLE_FORK_SUPPORT="0")
     assert ("log in separately in each worker" in child, parent) == (True, "{'committed'}")
 
 
