@@ -55,3 +55,14 @@ def test_only_a_lack_of_sample_data_may_skip_a_test_in_ci(tmp_path):
     variables = {"REQUIRE_TOOLS": "1", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(TESTS.parent)}
     done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False)
     assert "1 failed, 1 skipped, 2 errors" in done.stdout
+
+
+def test_a_second_run_takes_only_the_tests_that_have_not_passed(tmp_path):
+    (tmp_path / "passed").touch()
+    (tmp_path / "test_two.py").write_text(
+        "import os, pytest\ndef test_plain(): pass\ndef test_tool(): 'TOOL' in os.environ or pytest.skip()"
+    )
+    command = [sys.executable, "-m", "pytest", "-p", "tests.support.passed_list", "--passed-list=passed"]
+    variables = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(TESTS.parent)}
+    for tools, summary in ({}, "1 passed, 1 skipped"), ({"TOOL": "1"}, "1 passed, 1 deselected"):
+        assert summary in subprocess.check_output(command, cwd=tmp_path, env=variables | tools, text=True)

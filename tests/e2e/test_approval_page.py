@@ -8,7 +8,6 @@ import re
 import signal
 import ssl
 import subprocess
-import threading
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -24,6 +23,7 @@ from orchestrator.config.ports import reserve_port
 from orchestrator.supervisor.lifecycle.planner import node_command
 from tests.support.browser import assert_finished, button, unfold_logins
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, environment
+from tests.support.server_thread import in_thread
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -57,14 +57,12 @@ class Site(BaseHTTPRequestHandler):
 
 @pytest.fixture(scope="module")
 def site():
-    with ThreadingHTTPServer(("127.0.0.1", 0), Site) as server:
+    with in_thread(ThreadingHTTPServer(("127.0.0.1", 0), Site)) as server:
         server.html, server.referers = "", []
         server.url, server.same_host_url = (
             f"http://{host}:{server.server_port}" for host in ("127.0.0.1", "localhost")
         )
-        threading.Thread(target=server.serve_forever, daemon=True).start()
         yield server
-        server.shutdown()
 
 
 @pytest.fixture(scope="module")

@@ -21,6 +21,7 @@ from orchestrator.lab.chaos.failpoints import Crash, armed, get_failpoint
 from orchestrator.lab.harness.cluster import ClusterHandle
 from tests.support.browser import assert_accessible, assert_finished, button
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
+from tests.support.server_thread import in_thread
 from tests.support.silent_proxy import SilentProxy
 from tests.support.timing import wait_until
 
@@ -268,7 +269,7 @@ def steps(page):
 
 @pytest.mark.ci
 def test_every_kind_of_live_page_replaces_a_silent_connection_and_shows_what_it_missed(cluster, open_page, alice):
-    with cluster.client("shop") as shop, SilentProxy(cluster.console_url) as proxy:
+    with cluster.client("shop") as shop, in_thread(SilentProxy(cluster.console_url)) as proxy:
         link = shop.create_payment_request("shop@HDFC", "7.31", "INR").url
         rival = open_page(cluster, "bob", proxy.url + urlsplit(link).path)
         auditor = open_page(cluster, "eve", f"{proxy.url}/payments")

@@ -6,7 +6,6 @@ import socket
 import ssl
 import subprocess
 import sys
-import threading
 import uuid
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -22,6 +21,7 @@ from interbank import AsyncClient, Client, PaymentOrder
 from tests.support.logs import read_lines
 from tests.support.replicated import ReplicatedCluster
 from tests.support.running_cluster import RunningCluster, environment
+from tests.support.server_thread import in_thread
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -69,10 +69,8 @@ class Handler(BaseHTTPRequestHandler):
 
 @pytest.fixture(scope="module")
 def receiver():
-    with Receiver() as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
+    with in_thread(Receiver()) as server:
         yield server
-        server.shutdown()
 
 
 @pytest.fixture(scope="module")

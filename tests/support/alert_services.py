@@ -12,6 +12,7 @@ from aiosmtpd.controller import Controller
 from aiosmtpd.smtp import AuthResult
 
 from orchestrator.config.ports import reserve_port
+from tests.support.server_thread import in_thread
 
 SECRET = "s3cr3t-t0ken"
 
@@ -95,13 +96,11 @@ class Receiver:
             def log_message(self, *_: object) -> None:
                 pass
 
-        with ThreadingHTTPServer(("127.0.0.1", self.port), Handler) as server:
-            threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+        with in_thread(ThreadingHTTPServer(("127.0.0.1", self.port), Handler)):
             try:
                 yield self
             finally:
                 self.is_awake.set()
-                server.shutdown()
 
 
 def count(service: Mailbox | Receiver, kind: str, code: str) -> int:

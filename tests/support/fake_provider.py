@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from jwt.algorithms import RSAAlgorithm
 
 from interbank.v1 import oidc_pb2
+from tests.support.server_thread import in_thread
 
 CLIENT_ID = "payments"
 
@@ -125,10 +126,8 @@ class _Handler(BaseHTTPRequestHandler):
 
 @contextmanager
 def fake_provider(tls: ssl.SSLContext | None = None) -> Iterator[FakeProvider]:
-    with FakeProvider(tls) as provider:
-        threading.Thread(target=provider.serve_forever, args=(0.01,), daemon=True).start()
+    with in_thread(FakeProvider(tls)) as provider:
         try:
             yield provider
         finally:
             provider.may_respond.set()
-            provider.shutdown()

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 
 class SilentProxy(ThreadingTCPServer):
-    """Forwards the connections to ``url`` to the server at ``target_url``, inside a ``with`` block."""
+    """Forwards the connections to ``url`` to the server at ``target_url``. Run it with `in_thread`."""
 
     daemon_threads = True
     request_queue_size = 128
@@ -19,14 +19,6 @@ class SilentProxy(ThreadingTCPServer):
         super().__init__(("127.0.0.1", 0), None)
         self.url = f"http://localhost:{self.server_address[1]}"
         self._target, self._outage = urlsplit(target_url), threading.Event()
-
-    def __enter__(self) -> "SilentProxy":
-        threading.Thread(target=self.serve_forever, daemon=True).start()
-        return self
-
-    def __exit__(self, *_) -> None:
-        self.shutdown()
-        self.server_close()
 
     @contextmanager
     def silence(self) -> Iterator[None]:

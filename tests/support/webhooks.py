@@ -50,13 +50,12 @@ def recorded(file):
 @contextmanager
 def receiving(file, tls=None):
     """Run a `Receiver` in a thread."""
+    # As a program, this file also runs on hosts without the rest of the tests.
+    from tests.support.server_thread import in_thread  # noqa: PLC0415
+
     listener = socket.create_server(("127.0.0.1", 0))
-    with Receiver(tls.wrap_socket(listener, server_side=True) if tls else listener, file) as receiver:
-        threading.Thread(target=receiver.serve_forever, args=[0.01]).start()
-        try:
-            yield receiver
-        finally:
-            receiver.shutdown()
+    with in_thread(Receiver(tls.wrap_socket(listener, server_side=True) if tls else listener, file)) as receiver:
+        yield receiver
 
 
 if __name__ == "__main__":

@@ -35,6 +35,7 @@ from tests.support.browser import button, unfold_logins
 from tests.support.credentials import Authority
 from tests.support.failpoints import held_at
 from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster
+from tests.support.server_thread import in_thread
 from tests.support.timing import wait_until
 from tests.support.tools import skip_for_lack_of
 
@@ -105,14 +106,6 @@ class Proxy(ThreadingHTTPServer):
         self._upstream = urlsplit(upstream_url).netloc
         self._upstream_tls = ssl.create_default_context(cafile=upstream_ca) if upstream_ca else None
         self._faults: list[_Fault] = []
-
-    def __enter__(self) -> Self:
-        threading.Thread(target=self.serve_forever, args=[0.05], daemon=True).start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.shutdown()
-        self.server_close()
 
     def forward(self, request: Request) -> Response:
         """Send a request to the upstream server. Call this with a recorded webhook to deliver a duplicate."""
@@ -246,13 +239,13 @@ class ShopCluster(RunningCluster):
     def __exit__(self, *_: object) -> None:
         self._stack.close()
 
-    def proxy_to_shop(self, port: int) -> Proxy:
+    def proxy_to_shop(self, port: int) -> AbstractContextManager[Proxy]:
         """Return the TLS front of a shop that serves plain HTTP. Browsers need ``ignore_https_errors=True``."""
-        return Proxy(self.shop_tls, f"http://127.0.0.1:{port}")
+        return in_thread(Proxy(self.shop_tls, f"http://127.0.0.1:{port}"))
 
-    def proxy_to_api(self) -> Proxy:
+    def proxy_to_api(self) -> AbstractContextManager[Proxy]:
         """Return a proxy for the shop's calls to the HTTP API. The shop must trust ``shop_tls.ca``."""
-        return Proxy(self.shop_tls, self.api_url, self.ca)
+        return in_thread(Proxy(self.shop_tls, self.api_url, self.ca))
 
     def add_origin(self, origin: str) -> None:
         """Allow the merchant's customers to return to ``origin``."""

@@ -3,14 +3,13 @@
 import json
 import re
 import ssl
-import threading
 import time
 from contextlib import closing, contextmanager, suppress
 from dataclasses import fields, replace
 from decimal import Decimal
 from http.client import HTTPSConnection
 from importlib.resources import files
-from socket import create_server
+from socketserver import BaseRequestHandler, TCPServer
 from typing import get_args
 
 import pytest
@@ -20,6 +19,7 @@ from interbank.http_connector import BODY_MAX, HttpConnector, HttpConnectorError
 from orchestrator.pki.connector import create_test_certificates
 from tests.support.memory_ledger import MemoryLedger
 from tests.support.served_connector import files_of, serving
+from tests.support.server_thread import in_thread
 
 DOCUMENT = json.loads((files("interbank") / "connector.openapi.json").read_text())
 SCHEMAS = DOCUMENT["components"]["schemas"]
@@ -46,21 +46,20 @@ def request(server, certs, method, path, body=None):
 
 @contextmanager
 def responding(certs, *chunks, pause_s=0.0):
-    """Yield the URL of a server that sends these bytes on each of two connections, and closes it."""
+    """Yield the URL of a server that sends these bytes on each connection, and closes it."""
     context = load_context(ssl.PROTOCOL_TLS_SERVER, *files_of(certs, "server"))
 
-    def serve():
-        for _ in range(2):
-            with suppress(OSError), context.wrap_socket(listener.accept()[0], server_side=True) as connection:
+    class Handler(BaseRequestHandler):
+        def handle(self):
+            with suppress(OSError), context.wrap_socket(self.request, server_side=True) as connection:
                 if connection.recv(65536).startswith(b"POST"):
                     connection.recv(65536)  # the body
                 for chunk in chunks:
                     connection.sendall(chunk)
                     time.sleep(pause_s)
 
-    with create_server(("127.0.0.1", 0)) as listener:
-        threading.Thread(target=serve, daemon=True).start()
-        yield f"https://127.0.0.1:{listener.getsockname()[1]}"
+    with in_thread(TCPServer(("127.0.0.1", 0), Handler)) as server:
+        yield f"https://127.0.0.1:{server.server_address[1]}"
 
 
 def ok(body):

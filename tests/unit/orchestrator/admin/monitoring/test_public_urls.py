@@ -2,7 +2,6 @@
 
 import socket
 import ssl
-import threading
 from contextlib import contextmanager, suppress
 from socketserver import StreamRequestHandler, ThreadingTCPServer
 
@@ -13,6 +12,7 @@ from nodes.health.public_probe import RESPONDER_HEADER
 from nodes.security.outgoing_proxy import Proxy
 from orchestrator.admin.monitoring import public_urls
 from tests.support.credentials import Authority
+from tests.support.server_thread import in_thread
 from tests.support.tinyproxy import CREDENTIALS, tinyproxy
 
 GOOD = f"HTTP/1.1 200 OK\r\n{RESPONDER_HEADER.lower()}: ours\r\n\r\n"
@@ -39,10 +39,8 @@ def serving(authority, response=GOOD, days=(-1, 15)):
                 connection.recv(4096)
                 connection.sendall(response.encode())
 
-    with ThreadingTCPServer(("0.0.0.0", 0), Handler) as server:
-        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+    with in_thread(ThreadingTCPServer(("0.0.0.0", 0), Handler)) as server:
         yield f"https://localhost:{server.server_address[1]}"
-        server.shutdown()
 
 
 def check(url, proxy=None):
