@@ -16,6 +16,7 @@ from interbank.v1 import proposal_pb2 as pb
 from nodes.core.users.registry import User
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.proposals.premises import Premises
 from nodes.rpc.context import Context, peer_host
 from nodes.rpc.errors import Aborted, FailedPrecondition, ResourceExhausted, Unavailable
 from nodes.rpc.interceptors.base import Call
@@ -103,6 +104,10 @@ async def _nothing(*_: object) -> Any:
     return ()
 
 
+async def _no_premises(*_: object) -> Premises:
+    return {}
+
+
 @dataclass(frozen=True)
 class Action(Generic[Request]):
     """What the gate needs to know about one RPC. Every function may raise `RpcError` to refuse the request.
@@ -120,6 +125,17 @@ class Action(Generic[Request]):
     """Two proposals with the same subject and an equal effect are shown as possible duplicates."""
     outdates_proposals: Callable[[Request], bool] = lambda _: True
     """Whether running a request cancels the other proposals about its subject."""
+    premises: Callable[[Request, PaymentEngine, Access], Awaitable[Premises]] = _no_premises
+    """Reads the facts that decide what a request does, if the approver sees them and the request lacks them.
+
+    It runs before ``describe``, so the request may be invalid. Omit a fact once the request's own steps may have
+    changed it, or an interrupted proposal could not be finished. Omit what a stranger can change at will.
+    """
+    leaves_out_changed: bool = False
+    """Whether a changed premise leaves out one row of a list, and does not cancel the proposal.
+
+    The RPC and ``list_steps`` must then compare each row's premises with `shown_premises`.
+    """
 
     admit: Callable[[Request, Scope], Awaitable[None]] = _nothing
     """Checks every request of an operator's session, in any cluster, before anything else."""

@@ -8,14 +8,16 @@ Each state is durable before anything depends on it (`nodes.gateway.services.pro
 again only if it is idempotent, so it never has an effect twice. Nor does it repeat a decline
 (`nodes.gateway.services.bulk_funding.funder`).
 
-A proposal is cancelled when its subject changes. Freezing a frozen account or disabling a disabled user counts as
-a change, because the operator who does so has a new reason that the proposer did not know.
+A proposal is cancelled when one of its premises changes (`nodes.gateway.services.proposals.premises`), or when an
+operator acts on its subject. That includes freezing a frozen account or disabling a disabled user, because the
+operator who does so has a new reason that the proposer did not know.
 """
 
 import asyncio
 import secrets
 import traceback
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from contextvars import copy_context
 from copy import deepcopy
 from dataclasses import replace
@@ -47,6 +49,7 @@ from nodes.gateway.services.proposals.action import (
     is_admitted_as_repeat,
 )
 from nodes.gateway.services.proposals.gate import Verdict, decide, is_operators_session
+from nodes.gateway.services.proposals.premises import digest_premises, explain_change, shown_premises
 from nodes.gateway.services.proposals.store import LIFETIME_S, Held, Origin, ProposalStore, basis_of
 from nodes.rpc.context import Caller, Context, current_caller, current_principal, set_caller
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, RpcError
@@ -101,6 +104,10 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
     async def run(self) -> None:
         """Load the proposals, and keep deleting old ones. Cancelling this interrupts the running requests."""
         try:
+            for held in await self._store.query(self._list):
+                if held.premises is None:
+                    with suppress(RpcError):
+                        await self._check_premises(held)
             while True:
                 await self._store.query(lambda _: asyncio.sleep(0))
                 await asyncio.sleep(_EXPIRY_INTERVAL_S)
@@ -139,6 +146,8 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         """Store a confirmed request as a proposal, and return that proposal."""
         caller, proposed_after = scope.call.authenticated_caller, self._engine.coordinator.last_sequence
         assert caller.principal is not None
+        # Before the description, so that a change between the two cancels the proposal.
+        premises = digest_premises(await action.premises(request, self._engine, self._access))
         title, details, user, fields = await action.describe(request, scope)
         proposal, effects = fields or pb.Proposal(), []
         proposal.title = title
@@ -148,7 +157,29 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         origin = Origin(caller.identity, caller.thumbprint, caller.principal.token_id, caller.host)
         basis = basis_of(user) if user else None
         held = Held(proposal, scope.call.method, action, request, origin, basis, proposed_after=proposed_after)
+        held.premises = premises
         return await self._present(await self._store.query(partial(self._add, held, effects, caller)), caller)
+
+    async def _check_premises(self, held: Held) -> None:
+        """Cancel an open proposal if one of its premises has changed. Raises `RpcError` if that is unknown."""
+        if not held.is_open or (held.action.leaves_out_changed and held.premises is not None):
+            return
+        changed_at_s = held.changed_at_s
+        try:
+            present = await held.action.premises(held.request, self._engine, self._access)
+            change = explain_change(held.premises, present)
+        except _REFUSALS as error:
+            present, change = {}, error.brief_message
+
+        async def record(_: GatewayState) -> None:
+            if not held.is_open or held.changed_at_s != changed_at_s:  # Another call has accepted it meanwhile.
+                return
+            if change:
+                self._store.cancel(held, change)
+            elif held.premises is None:
+                self._store.keep_premises(held, digest_premises(present))
+
+        await self._store.query(record)
 
     async def _present(self, held: Held, reader: Caller) -> pb.Proposal:
         """Return a copy of a proposal with its duplicates, and with any secret that is meant for ``reader``."""
@@ -188,8 +219,11 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
             other for other in self._store.held.values() if other.proposal.proposer == name and not other.has_ended
         ]
         for other in own:
-            if (other.method, other.request) == (held.method, held.request):
+            if (other.method, other.request) != (held.method, held.request):
+                continue
+            if not other.is_waiting or other.premises in (None, held.premises):
                 return other
+            self._store.cancel(other, "its subject has changed, and it was proposed again")
         if len(own) >= WAITING_PER_OPERATOR_MAX:
             raise FailedPrecondition(
                 f"{name} has {len(own)} proposals waiting, which is the limit:"
@@ -204,19 +238,21 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
 
     async def ListProposals(self, request: pb.ListProposalsRequest, context: Context) -> pb.ListProposalsResponse:
         """Return all proposals, newest first."""
-
-        async def read(_: GatewayState) -> list[Held]:
-            return [*reversed(self._store.held.values())]
-
-        proposals = [await self._present(held, current_caller()) for held in await self._store.query(read)]
+        proposals = [await self._present(held, current_caller()) for held in await self._store.query(self._list)]
         return pb.ListProposalsResponse(proposals=proposals, second_approver=self._registry.second_approver)
 
     async def GetProposal(self, request: pb.GetProposalRequest, context: Context) -> pb.GetProposalResponse:
         """Return a proposal with its steps."""
         held = await self._store.query(partial(self._find, request.id))
+        with suppress(RpcError):  # The acceptance checks again.
+            await self._check_premises(held)
         # The state is read first, so that a proposal never appears to have ended with steps that are out of date.
         proposal = await self._present(held, current_caller())
-        proposal.steps.extend(await held.action.list_steps(held.request, self._engine, held.proposed_after))
+        token = shown_premises.set(held.premises)
+        try:
+            proposal.steps.extend(await held.action.list_steps(held.request, self._engine, held.proposed_after))
+        finally:
+            shown_premises.reset(token)
         return pb.GetProposalResponse(proposal=proposal)
 
     async def AcceptProposal(
@@ -224,6 +260,7 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
     ) -> pb.AcceptProposalResponse:
         """Start another operator's request if the proposal is open, and wait briefly for its result."""
         approver, principal, variables = current_caller(), current_principal(), copy_context()
+        await self._check_premises(await self._store.query(partial(self._find, request.id)))
 
         # The query also starts the request, because it runs to its end even if this call is cancelled.
         async def start(state: GatewayState) -> tuple[Held, asyncio.Task[None] | None]:
@@ -256,6 +293,7 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         """Run an accepted request as its proposer. If this is cancelled, the next term finds it interrupted."""
         call = replace(current_call.get(), method=held.method, request=held.request, caller=held.as_proposer())
         current_approval.set(Approval(held.proposed_after, is_repeat))
+        shown_premises.set(held.premises)
         try:
             await held.action.recheck(held.request, self._engine)
             response = await self._execute(held.action, call, self._call_method)
@@ -310,6 +348,9 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         status.gateway.second_approver = self._registry.second_approver
         status.gateway.waiting_proposals = len(opened_at_s)
         status.gateway.newest_proposal_us = int(max(opened_at_s, default=0) * 1e6)
+
+    async def _list(self, _: GatewayState) -> list[Held]:
+        return [*reversed(self._store.held.values())]
 
     async def _find(self, proposal_id: str, _: GatewayState) -> Held:
         if proposal_id not in self._store.held:

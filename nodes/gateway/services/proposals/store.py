@@ -34,6 +34,7 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import RunQuery
 from nodes.gateway.registry.live import LiveRegistry
 from nodes.gateway.services.proposals.action import Action, Row
+from nodes.gateway.services.proposals.premises import Digests
 from nodes.rpc.context import Caller, Principal
 from nodes.rpc.interceptors.base import find_method
 from nodes.storage.gateway_changes import GatewayChanges, ProposalRow, RowChange
@@ -82,6 +83,7 @@ class _Stored(Struct):
     changed_at_s: float
     proposed_after: int | None = None
     """Release 3.1.0 did not store this field."""
+    premises: Digests | None = None
 
 
 @dataclass
@@ -99,6 +101,8 @@ class Held:
     """The Unix time at which the proposal entered its state."""
     proposed_after: int = 0
     """The newest sequence number when the proposal was described."""
+    premises: Digests | None = None
+    """The facts that the page shows. Release 3.2 stored none, so they are read when the gateway starts."""
     approver: Caller | None = None
     """The call that has accepted the proposal, while its request is running. It is never stored."""
     link: ActivationLink | None = field(default=None, repr=False)
@@ -190,6 +194,11 @@ class ProposalStore:
         held.proposal.state, held.proposal.explanation, held.changed_at_s = state, explanation, self._now_s()
         held.proposal.can_finish &= state in (pb.PROPOSAL_STATE_RUNNING, pb.PROPOSAL_STATE_UNCONFIRMED)
         self.held[held.proposal.id] = held
+        self._unsaved.add(held.proposal.id)
+
+    def keep_premises(self, held: Held, premises: Digests) -> None:
+        """Store the premises of a proposal that has none."""
+        held.premises = premises
         self._unsaved.add(held.proposal.id)
 
     def cancel(self, held: Held, explanation: str) -> None:
@@ -298,6 +307,7 @@ class ProposalStore:
             held.proposer_changed_at_us,
             held.changed_at_s,
             held.proposed_after,
+            held.premises,
         )
         key, nonce = held.proposal.id, secrets.token_bytes(_NONCE_BYTES)
         return ProposalRow(key, nonce + self._cipher.encrypt(nonce, msgpack.encode(stored), key.encode()))
@@ -319,6 +329,7 @@ class ProposalStore:
             stored.proposer_changed_at_us,
             stored.changed_at_s,
             stored.proposed_after,
+            stored.premises,
         )
 
 
