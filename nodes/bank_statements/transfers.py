@@ -34,6 +34,7 @@ _STATES = {
     State.REVERSED: "Taken back by a reversal",
     State.REPEATED: "Also in an earlier file of this upload",
     State.BEFORE_START: "Before the first imported statement",
+    State.ALREADY_RECORDED: "Already recorded, as a sum or in parts",
     State.PAYOUT_SENT: "Payout sent",
     State.PAYOUT_RETURNED: "Payout that has come back",
     State.PAYOUT_DIVERTED: "Payout sent to the wrong IBAN",

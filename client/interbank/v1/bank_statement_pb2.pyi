@@ -39,6 +39,10 @@ class _StatementRefusalCodeEnumTypeWrapper(google.protobuf.internal.enum_type_wr
     """A booking date or a closing date is more than a few days ahead."""
     STATEMENT_REFUSAL_CODE_WRONG_CORRECTION: _StatementRefusalCode.ValueType  # 6
     """The correction states another difference than the statement has, or the statement needs no correction."""
+    STATEMENT_REFUSAL_CODE_SKIPS_DAYS: _StatementRefusalCode.ValueType  # 7
+    """The balances fit, but the statement's number or the date of its previous closing balance shows that an earlier
+    statement has not been imported.
+    """
 
 class StatementRefusalCode(_StatementRefusalCode, metaclass=_StatementRefusalCodeEnumTypeWrapper):
     """Why a statement cannot be imported."""
@@ -56,6 +60,10 @@ STATEMENT_REFUSAL_CODE_DATE_AHEAD: StatementRefusalCode.ValueType  # 5
 """A booking date or a closing date is more than a few days ahead."""
 STATEMENT_REFUSAL_CODE_WRONG_CORRECTION: StatementRefusalCode.ValueType  # 6
 """The correction states another difference than the statement has, or the statement needs no correction."""
+STATEMENT_REFUSAL_CODE_SKIPS_DAYS: StatementRefusalCode.ValueType  # 7
+"""The balances fit, but the statement's number or the date of its previous closing balance shows that an earlier
+statement has not been imported.
+"""
 Global___StatementRefusalCode: typing_extensions.TypeAlias = StatementRefusalCode
 
 class _TransferDisposition:
@@ -106,7 +114,9 @@ class _BankTransferStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapp
     BANK_TRANSFER_STATE_DECLINED: _BankTransferState.ValueType  # 4
     """The bank declined the deposit, for example because the account is closed."""
     BANK_TRANSFER_STATE_POSSIBLE_DUPLICATE: _BankTransferState.ValueType  # 5
-    """The balances do not prove that the transfer is new, so only an operator can credit it."""
+    """The balances do not prove that the transfer is new, so only an operator can credit it. This applies, for
+    example, to a member's credit from before the account's first imported statement.
+    """
     BANK_TRANSFER_STATE_DISMISSED: _BankTransferState.ValueType  # 6
     """An operator has decided that the transfer is not to be credited."""
     BANK_TRANSFER_STATE_DEBIT: _BankTransferState.ValueType  # 7
@@ -126,7 +136,9 @@ class _BankTransferStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapp
     BANK_TRANSFER_STATE_REPEATED: _BankTransferState.ValueType  # 12
     """An earlier part of the same upload contains the entry."""
     BANK_TRANSFER_STATE_BEFORE_START: _BankTransferState.ValueType  # 13
-    """The entry precedes the account's first imported statement, so it is neither recorded nor credited."""
+    """The entry precedes the account's first imported statement, and is neither a member's credit nor a reversal of a
+    credit. It is not recorded.
+    """
     BANK_TRANSFER_STATE_PAYOUT_SENT: _BankTransferState.ValueType  # 14
     """The debit marks a payout, or the open payouts of a run, as sent."""
     BANK_TRANSFER_STATE_PAYOUT_RETURNED: _BankTransferState.ValueType  # 15
@@ -141,6 +153,8 @@ class _BankTransferStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapp
     """The debit pays a payout that had already been sent, put back, replaced or paid by hand."""
     BANK_TRANSFER_STATE_PAYOUT_MISMATCH: _BankTransferState.ValueType  # 18
     """The entry names a payout or a run, but has another amount, or that payout is unknown or was in no file."""
+    BANK_TRANSFER_STATE_ALREADY_RECORDED: _BankTransferState.ValueType  # 20
+    """The entry is a part of a recorded sum, or the sum of recorded parts, so it changes nothing."""
 
 class BankTransferState(_BankTransferState, metaclass=_BankTransferStateEnumTypeWrapper):
     """What has become of an entry of a statement."""
@@ -157,7 +171,9 @@ BANK_TRANSFER_STATE_UNMATCHED: BankTransferState.ValueType  # 3
 BANK_TRANSFER_STATE_DECLINED: BankTransferState.ValueType  # 4
 """The bank declined the deposit, for example because the account is closed."""
 BANK_TRANSFER_STATE_POSSIBLE_DUPLICATE: BankTransferState.ValueType  # 5
-"""The balances do not prove that the transfer is new, so only an operator can credit it."""
+"""The balances do not prove that the transfer is new, so only an operator can credit it. This applies, for
+example, to a member's credit from before the account's first imported statement.
+"""
 BANK_TRANSFER_STATE_DISMISSED: BankTransferState.ValueType  # 6
 """An operator has decided that the transfer is not to be credited."""
 BANK_TRANSFER_STATE_DEBIT: BankTransferState.ValueType  # 7
@@ -177,7 +193,9 @@ BANK_TRANSFER_STATE_REVERSED: BankTransferState.ValueType  # 11
 BANK_TRANSFER_STATE_REPEATED: BankTransferState.ValueType  # 12
 """An earlier part of the same upload contains the entry."""
 BANK_TRANSFER_STATE_BEFORE_START: BankTransferState.ValueType  # 13
-"""The entry precedes the account's first imported statement, so it is neither recorded nor credited."""
+"""The entry precedes the account's first imported statement, and is neither a member's credit nor a reversal of a
+credit. It is not recorded.
+"""
 BANK_TRANSFER_STATE_PAYOUT_SENT: BankTransferState.ValueType  # 14
 """The debit marks a payout, or the open payouts of a run, as sent."""
 BANK_TRANSFER_STATE_PAYOUT_RETURNED: BankTransferState.ValueType  # 15
@@ -192,6 +210,8 @@ BANK_TRANSFER_STATE_PAYOUT_PAID_TWICE: BankTransferState.ValueType  # 17
 """The debit pays a payout that had already been sent, put back, replaced or paid by hand."""
 BANK_TRANSFER_STATE_PAYOUT_MISMATCH: BankTransferState.ValueType  # 18
 """The entry names a payout or a run, but has another amount, or that payout is unknown or was in no file."""
+BANK_TRANSFER_STATE_ALREADY_RECORDED: BankTransferState.ValueType  # 20
+"""The entry is a part of a recorded sum, or the sum of recorded parts, so it changes nothing."""
 Global___BankTransferState: typing_extensions.TypeAlias = BankTransferState
 
 @typing.final
@@ -253,6 +273,9 @@ class StatementPart(google.protobuf.message.Message):
     OPENING_DATE_FIELD_NUMBER: builtins.int
     CLOSING_DATE_FIELD_NUMBER: builtins.int
     CURRENCY_FIELD_NUMBER: builtins.int
+    SEQUENCE_NUMBER_FIELD_NUMBER: builtins.int
+    PREVIOUS_CLOSING_DATE_FIELD_NUMBER: builtins.int
+    FROM_DATE_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the file, which appears in a refusal."""
     entry_count: builtins.int
@@ -267,6 +290,14 @@ class StatementPart(google.protobuf.message.Message):
     """The date of the closing balance, written `YYYY-MM-DD`. It may be empty."""
     currency: builtins.str
     """The currency of the balances, as an ISO 4217 code. It may be empty if the statement reports no balance."""
+    sequence_number: builtins.int
+    """The bank's number of a camt.053 statement (`ElctrncSeqNb`, or else `LglSeqNb`), or 0. The gateway uses this
+    field and the next two to notice skipped days.
+    """
+    previous_closing_date: builtins.str
+    """The date of a camt.053 statement's previous closing balance (`PRCD`), written `YYYY-MM-DD`. It may be empty."""
+    from_date: builtins.str
+    """The first whole day of the period that the statement names (`FrToDt`), written `YYYY-MM-DD`. It may be empty."""
     def __init__(
         self,
         *,
@@ -277,9 +308,12 @@ class StatementPart(google.protobuf.message.Message):
         opening_date: builtins.str = ...,
         closing_date: builtins.str = ...,
         currency: builtins.str = ...,
+        sequence_number: builtins.int = ...,
+        previous_closing_date: builtins.str = ...,
+        from_date: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "_opening_balance_minor", b"_opening_balance_minor", "closing_balance_minor", b"closing_balance_minor", "opening_balance_minor", b"opening_balance_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "_opening_balance_minor", b"_opening_balance_minor", "closing_balance_minor", b"closing_balance_minor", "closing_date", b"closing_date", "currency", b"currency", "entry_count", b"entry_count", "name", b"name", "opening_balance_minor", b"opening_balance_minor", "opening_date", b"opening_date"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "_opening_balance_minor", b"_opening_balance_minor", "closing_balance_minor", b"closing_balance_minor", "closing_date", b"closing_date", "currency", b"currency", "entry_count", b"entry_count", "from_date", b"from_date", "name", b"name", "opening_balance_minor", b"opening_balance_minor", "opening_date", b"opening_date", "previous_closing_date", b"previous_closing_date", "sequence_number", b"sequence_number"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_closing_balance_minor", b"_closing_balance_minor"]) -> typing.Literal["closing_balance_minor"] | None: ...
     @typing.overload
@@ -387,7 +421,7 @@ Global___RealAccount: typing_extensions.TypeAlias = RealAccount
 
 @typing.final
 class StatementGap(google.protobuf.message.Message):
-    """The days to download again, because a correction stands in for some of their entries."""
+    """A range of days whose entries may be missing."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -427,6 +461,7 @@ class BankStatementEntry(google.protobuf.message.Message):
     END_TO_END_ID_FIELD_NUMBER: builtins.int
     COUNTERPARTY_IBAN_FIELD_NUMBER: builtins.int
     FILE_IDS_FIELD_NUMBER: builtins.int
+    BATCH_NUMBER_FIELD_NUMBER: builtins.int
     booking_date: builtins.str
     """The booking date, written `YYYY-MM-DD`. It may be empty if the entry is not booked."""
     amount_minor: builtins.int
@@ -459,6 +494,10 @@ class BankStatementEntry(google.protobuf.message.Message):
     """For a debit or a return, the IBAN of the other account, if the statement reports one."""
     file_ids: builtins.str
     """For a debit or a return, the IDs of the file that ordered it (`MsgId` and `PmtInfId`), separated by spaces."""
+    batch_number: builtins.int
+    """The transfers of one part that the bank has booked as a single entry have the same number. It is 0 for any other
+    transfer.
+    """
     def __init__(
         self,
         *,
@@ -476,8 +515,9 @@ class BankStatementEntry(google.protobuf.message.Message):
         end_to_end_id: builtins.str = ...,
         counterparty_iban: builtins.str = ...,
         file_ids: builtins.str = ...,
+        batch_number: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "bank_reference", b"bank_reference", "booking_date", b"booking_date", "counterparty", b"counterparty", "counterparty_iban", b"counterparty_iban", "currency", b"currency", "end_to_end_id", b"end_to_end_id", "file_ids", b"file_ids", "is_booked", b"is_booked", "is_credit", b"is_credit", "is_return", b"is_return", "is_reversal", b"is_reversal", "text", b"text"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "bank_reference", b"bank_reference", "batch_number", b"batch_number", "booking_date", b"booking_date", "counterparty", b"counterparty", "counterparty_iban", b"counterparty_iban", "currency", b"currency", "end_to_end_id", b"end_to_end_id", "file_ids", b"file_ids", "is_booked", b"is_booked", "is_credit", b"is_credit", "is_return", b"is_return", "is_reversal", b"is_reversal", "text", b"text"]) -> None: ...
 
 Global___BankStatementEntry: typing_extensions.TypeAlias = BankStatementEntry
 
@@ -585,6 +625,7 @@ class PreviewStatementResponse(google.protobuf.message.Message):
     REFUSAL_FIELD_NUMBER: builtins.int
     HAS_NEWS_FIELD_NUMBER: builtins.int
     STARTS_ACCOUNT_FIELD_NUMBER: builtins.int
+    SKIPPED_DAYS_FIELD_NUMBER: builtins.int
     has_news: builtins.bool
     """True if an import would record an entry or a correction, or advance the last imported day."""
     starts_account: builtins.bool
@@ -603,6 +644,12 @@ class PreviewStatementResponse(google.protobuf.message.Message):
     def refusal(self) -> Global___StatementRefusal:
         """Set if an import would be refused. `transfers` then shows what a corrected import would do."""
 
+    @property
+    def skipped_days(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___StatementGap]:
+        """The days before a part that no imported statement covers, if nothing shows whether the bank has a statement for
+        them. They do not prevent the import.
+        """
+
     def __init__(
         self,
         *,
@@ -611,9 +658,10 @@ class PreviewStatementResponse(google.protobuf.message.Message):
         refusal: Global___StatementRefusal | None = ...,
         has_news: builtins.bool = ...,
         starts_account: builtins.bool = ...,
+        skipped_days: collections.abc.Iterable[Global___StatementGap] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["refusal", b"refusal"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["has_news", b"has_news", "missing", b"missing", "refusal", b"refusal", "starts_account", b"starts_account", "transfers", b"transfers"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["has_news", b"has_news", "missing", b"missing", "refusal", b"refusal", "skipped_days", b"skipped_days", "starts_account", b"starts_account", "transfers", b"transfers"]) -> None: ...
 
 Global___PreviewStatementResponse: typing_extensions.TypeAlias = PreviewStatementResponse
 

@@ -45,6 +45,7 @@ class State(IntEnum):
     PAYOUT_DIVERTED = 16
     PAYOUT_PAID_TWICE = 17
     PAYOUT_MISMATCH = 18
+    ALREADY_RECORDED = 20
 
 
 DEBIT_STATES = State.DEBIT, State.PAYOUT_SENT
@@ -82,6 +83,8 @@ class StatementEntry(Record, frozen=True):
     file_ids: str = ""
     payout_reference: str = ""
     """The ID of the payout, or else of the payout run, that the entry names."""
+    batch_number: int = 0
+    """The same number for the transfers of a statement that the bank booked as one entry, and otherwise 0."""
 
     @property
     def undoes_transfer(self) -> bool:
@@ -137,6 +140,8 @@ class BankTransfer(Record, frozen=True):
     payout_state: int = 0
     """The `State` of an entry with a ``payout_reference`` (`nodes.core.closed_loop.payout_entries`)."""
     has_counterparty_iban: bool = False
+    batch_id: str = ""
+    """Shared by the transfers that the bank booked as one entry (`nodes.core.closed_loop.batch_bookings`)."""
 
     @property
     def signed_minor(self) -> int:
@@ -228,7 +233,8 @@ def _fold(text: str) -> str:
     return "".join(unicodedata.normalize("NFKC", text).casefold().split())
 
 
-def _bank_key(transfer: BankTransfer) -> str:
+def bank_key_of(transfer: BankTransfer) -> str:
+    """Return the bank's own reference in a form that can be compared, or an empty string if there is none."""
     return "" if (folded := _fold(transfer.bank_reference)) in _NO_BANK_REFERENCE else folded
 
 
@@ -258,8 +264,8 @@ def pair_entries(
     # These traits never decide how many entries are new, but only which of several equal ones.
     pair_by(lambda transfer: transfer.payout_reference)
     # A return may have the bank's reference and the name of the entry that it undoes.
-    pair_by(lambda transfer: (key := _bank_key(transfer)) and (key, transfer.is_reversal))
-    pair_by(_bank_key)
+    pair_by(lambda transfer: (key := bank_key_of(transfer)) and (key, transfer.is_reversal))
+    pair_by(bank_key_of)
     pair_by(lambda transfer: (name := _fold(transfer.counterparty)) and (name, transfer.is_reversal))
     pair_by(lambda transfer: _fold(transfer.counterparty))
     guessed = pair_by(lambda transfer: transfer.is_reversal) + pair_by(lambda _: None)
@@ -310,7 +316,7 @@ def number_entries(transfers: Sequence[BankTransfer], used_ids: Collection[str])
     """Give each entry without an ID the first one that is free. The order of the export does not matter."""
     numbers, numbered = defaultdict[object, Iterator[int]](lambda: count(1)), list(transfers)
     new = [
-        (it.is_reversal, it.payout_reference, _fold(it.counterparty), _bank_key(it), index)
+        (it.is_reversal, it.payout_reference, _fold(it.counterparty), bank_key_of(it), index)
         for index, it in enumerate(transfers)
         if not it.id
     ]
@@ -330,7 +336,7 @@ def derive_legacy_records(
         if entry.is_booked and entry.is_credit and not entry.undoes_transfer:
             transfer = replace(transfer_of(entry, iban, bank, currency), text_digest=digest(_fold(entry.text)))
             group = iban, entry.booking_date, True, False, entry.currency
-            equals[content := (*group, entry.amount_minor, _bank_key(transfer), transfer.text_digest)] += 1
+            equals[content := (*group, entry.amount_minor, bank_key_of(transfer), transfer.text_digest)] += 1
             yield replace(transfer, id=digest(*content, equals[content]))
 
 
@@ -374,7 +380,7 @@ def find_reversed(transfers: Iterable[BankTransfer], new_ids: Collection[str]) -
 
 def _with_folded_names(transfer: BankTransfer) -> BankTransfer:
     names = {"counterparty": _fold(transfer.counterparty), "text": _fold(transfer.text)}
-    return replace(transfer, bank_reference=_bank_key(transfer), **names)
+    return replace(transfer, bank_reference=bank_key_of(transfer), **names)
 
 
 def _may_precede(credit: BankTransfer, reversal: BankTransfer) -> bool:

@@ -21,6 +21,10 @@ class RealAccount(Record, frozen=True):
     balance_minor: int
     earlier_cash_minor: int = 0
     """How much of the cash desks' cash was paid into the account before ``first_date``, as staff have stated."""
+    sequence_number: int = 0
+    """The bank's number of the latest imported statement that had one (`nodes.core.closed_loop.skipped_days`)."""
+    numbered_through: str = ""
+    """The last day of that statement."""
 
 
 class Correction(Record, frozen=True):

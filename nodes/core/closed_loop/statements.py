@@ -119,6 +119,7 @@ class RefusalCode(IntEnum):
     NO_BALANCE = 4
     DATE_AHEAD = 5
     WRONG_CORRECTION = 6
+    SKIPS_DAYS = 7
 
 
 class Refusal(NamedTuple):

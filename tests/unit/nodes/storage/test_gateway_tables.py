@@ -61,7 +61,11 @@ async def test_a_real_account_is_stored_and_is_read_for_a_backup(kind, request, 
     with database.read_gateway() as records:
         assert {*records.bank_transfers} == {legacy, new}
         assert (records.real_accounts, records.corrections) == ([account], [correction])
-    if postgres:  # Its reader also reads the schema of release 3.1, without migrating it.
+    if postgres:  # Its reader also reads the schemas of releases 3.2 and 3.1, without migrating them.
+        postgres.sql("ALTER TABLE real_account DROP sequence_number, DROP numbered_through", location)
+        postgres.sql("ALTER TABLE bank_transfer DROP batch_id", location)
+        with database.read_gateway() as records:
+            assert ({*records.bank_transfers}, records.real_accounts) == ({legacy, new}, [account])
         later = "is_counted", "credited_sequence", "disposition", "reversal_date", "credit_id"
         drops = ", ".join(f"DROP {column}" for column in later)
         postgres.sql(f"DROP TABLE real_account, correction; ALTER TABLE bank_transfer {drops}", location)
