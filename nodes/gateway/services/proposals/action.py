@@ -154,6 +154,8 @@ class Action(Generic[Request]):
 
     recheck: Callable[[Request, PaymentEngine], Awaitable[None]] = _nothing
     """Checks an accepted request each time before it runs."""
+    abandon: Callable[[Request, PaymentEngine], Awaitable[None]] | None = None
+    """Ends what an interrupted request has begun, when an operator abandons the rest."""
     judge: Callable[[Any], Outcome] = lambda _: DONE
     """Reads the RPC's response. An RPC can also raise `Unavailable` to say that it has left steps undone."""
     list_steps: Callable[[Request, PaymentEngine, int], Awaitable[Sequence[pb.ProposalStep]]] = _nothing

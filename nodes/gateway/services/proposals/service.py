@@ -327,6 +327,10 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
     ) -> pb.RejectProposalResponse:
         """Reject a waiting proposal, or abandon what is left of an interrupted one, and return it."""
         caller, name = current_caller(), current_principal().user
+        found = await self._store.query(partial(self._find, request.id))
+        abandon = found.action.abandon if found.is_open and not found.is_waiting else None
+        if abandon:  # The proposal stays open if this fails, so that an operator can try again.
+            await abandon(found.request, self._engine)
 
         async def reject(state: GatewayState) -> Held:
             held = await self._find(request.id, state)
@@ -339,7 +343,10 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
                     self._store.cancel(held, f"{name} has abandoned the rest")
             return held
 
-        return pb.RejectProposalResponse(proposal=await self._present(await self._store.query(reject), caller))
+        held = await self._store.query(reject)
+        if abandon:
+            await self._store.cancel_about(held.subject, caller)
+        return pb.RejectProposalResponse(proposal=await self._present(held, caller))
 
     def describe(self, status: GetStatusResponse) -> None:
         """Add to ``status`` whether a second approver is required, and which proposals need an operator."""

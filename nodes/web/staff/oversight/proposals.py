@@ -139,7 +139,7 @@ async def reject(
 ) -> Response:
     """Reject or withdraw a waiting proposal, or abandon an interrupted one. It is safe to repeat."""
     order = pb.RejectProposalRequest(id=proposal_id)
-    call = session.call(console, lambda gateway: gateway.proposals.RejectProposal, order)
+    call = session.call(console, lambda gateway: gateway.proposals.RejectProposal, order, deadlines.slow_call_s)
     return await _show_result(request, call, _link(proposal_id, transaction))
 
 
