@@ -21,12 +21,15 @@ settled. A net credit can therefore offset only transfers that commit in the sam
 the window has closed, and it never counts for an authorization, which can be captured in any later window. For the
 same reason, a transfer that is in flight when a window closes is checked again.
 
+A cashier's float may pay nothing at all to a stall. The cash in her drawer is computed from her balance, so a
+purchase would look like cash that she has taken. This rule also declines a capture, but never a refund.
+
 Source: Principles for Financial Market Infrastructures (2012), principle 4; Mojaloop's net debit cap.
 """
 
 from collections.abc import Mapping
 
-from nodes.core.kinds import NEW_DEBITS, SPENDING, TRANSFERS
+from nodes.core.kinds import APPROVALS, NEW_DEBITS, SPENDING, TRANSFERS
 from nodes.core.models import Kind, Reason, Record, Transaction
 from nodes.core.settlement import Windows
 from nodes.core.totals import Totals, api_key_spender
@@ -36,6 +39,7 @@ CAP_WARNING = 0.8
 
 _AUTHORIZATION, _NO_REASON = Kind.AUTHORIZATION, Reason.NONE
 _LIMITED_TRANSFERS = NEW_DEBITS & TRANSFERS
+_PURCHASES = SPENDING | APPROVALS
 
 
 class UserLimits(Record, frozen=True):
@@ -69,6 +73,9 @@ class Limiter:
 
         Charges to them are declined, because they would be unable to revoke the mandate.
         """
+        self.cashiers: set[str] = set()
+        self.stalls: set[str] = set()
+        """The merchants who are not cashiers."""
         self.api_keys: Mapping[str, Mapping[str, int]] = {}
         """The daily limit of each API key, by user and then by key ID.
 
@@ -120,6 +127,12 @@ class Limiter:
 
         A transaction that passes counts as in flight until `release` is called.
         """
+        if (
+            transaction.payer in self.cashiers
+            and transaction.payee in self.stalls
+            and transaction.kind in _PURCHASES
+        ):
+            return Reason.FLOAT_CANNOT_PAY_MERCHANT
         if transaction.kind not in NEW_DEBITS:
             return _NO_REASON
         amount_minor, payer, bank = transaction.amount_minor, transaction.payer, transaction.payer_bank

@@ -109,6 +109,7 @@ class Reason(IntEnum):
     API_KEY_LIMIT_EXCEEDED = 40
     PERIOD_NOT_SUPPORTED = 41
     """No longer given, but part of the wire contract and of recorded decisions."""
+    FLOAT_CANNOT_PAY_MERCHANT = 42
 
 
 class VoteKind(IntEnum):

@@ -87,6 +87,7 @@ class Access:
         self._loss = ""
         self._limits = ConfiguredLimits(engine.coordinator.limiter, currency, default_limits)
         self.sessions.on_user = self.api_keys.on_user = self._limits.use_user
+        registry.on_changed.append(self._limits.use_merchants)
 
     def close(self) -> None:
         """Stop the threads that logins use."""
@@ -103,6 +104,7 @@ class Access:
         self._loss = await self.registry.explain_loss(state)
         if self.registry.is_open:
             self._limits.use_banks(self.registry.banks)
+            self._limits.use_merchants(await state.store.registry.read_merchants())
             await self.opener.count(state)
             await self._banks.admit(state.store, self.registry.banks)
             await self.passwords.load(state.store)

@@ -163,7 +163,8 @@ The reason why a transaction was declined.
 - `declined_by_bank`: The payer's bank keeps its own ledger, which rejected the debit for its own reasons.
 - `managed_by_bank`: The bank keeps its own ledger, and handles deposits, withdrawals and status changes itself.
 - `api_key_limit_exceeded`: The amount exceeds what is left of the API key's daily limit.
-- `period_not_supported`: One of the banks must be upgraded before it can enforce the mandate's period.""",
+- `period_not_supported`: One of the banks must be upgraded before it can enforce the mandate's period.
+- `float_cannot_pay_merchant`: The payer is a cashier, whose float cannot pay a merchant.""",
     "MandateStatus": """\
 The status of a mandate.
 

@@ -37,6 +37,7 @@ _GATEWAY_RULES: set[int] = {
     Reason.ALREADY_SETTLED, Reason.REQUEST_ALREADY_PAID, Reason.REQUEST_CANCELLED, Reason.REQUEST_EXPIRED,
     Reason.MANDATE_CHARGE_LIMIT_EXCEEDED, Reason.MANDATE_PERIOD_LIMIT_EXCEEDED, Reason.MANDATE_REVOKED,
     Reason.MANDATE_EXPIRED, Reason.PAYER_DISABLED, Reason.API_KEY_LIMIT_EXCEEDED, Reason.PERIOD_NOT_SUPPORTED,
+    Reason.FLOAT_CANNOT_PAY_MERCHANT,
 }  # fmt: skip
 """The reasons for which the gateway can decline without asking a bank."""
 WITHOUT_PAYER = names_of(MERCHANT_ONLY)

@@ -139,11 +139,11 @@ class DayFigures(google.protobuf.message.Message):
     """The day in the cluster's time zone, such as `2026-04-01`."""
     @property
     def sales(self) -> Global___DayFigures.Total:
-        """The payments, captures and charges that merchants received from other users."""
+        """The payments, captures and charges that merchants other than cashiers received from other users."""
 
     @property
     def refunded_sales(self) -> Global___DayFigures.Total:
-        """The refunds that merchants paid."""
+        """The refunds of sales."""
 
     @property
     def top_ups(self) -> Global___DayFigures.Total:

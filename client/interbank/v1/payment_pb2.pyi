@@ -209,6 +209,10 @@ class _DeclineReasonEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     """The approval would grant a mandate with a period that one of the two banks cannot enforce until that bank is
     upgraded. The gateway no longer declines an approval for this reason.
     """
+    DECLINE_REASON_FLOAT_CANNOT_PAY_MERCHANT: _DeclineReason.ValueType  # 42
+    """The payer is a cashier, and the payee is a merchant who is not a cashier. A cashier's balance is a float, which
+    she pays out only in exchange for cash.
+    """
 
 class DeclineReason(_DeclineReason, metaclass=_DeclineReasonEnumTypeWrapper):
     """The reason why a transaction was declined."""
@@ -304,6 +308,10 @@ DECLINE_REASON_API_KEY_LIMIT_EXCEEDED: DeclineReason.ValueType  # 40
 DECLINE_REASON_PERIOD_NOT_SUPPORTED: DeclineReason.ValueType  # 41
 """The approval would grant a mandate with a period that one of the two banks cannot enforce until that bank is
 upgraded. The gateway no longer declines an approval for this reason.
+"""
+DECLINE_REASON_FLOAT_CANNOT_PAY_MERCHANT: DeclineReason.ValueType  # 42
+"""The payer is a cashier, and the payee is a merchant who is not a cashier. A cashier's balance is a float, which
+she pays out only in exchange for cash.
 """
 Global___DeclineReason: typing_extensions.TypeAlias = DeclineReason
 

@@ -1,12 +1,13 @@
 """Passes the registry's payment limits to the limiter (`nodes.core.limits`), and reports their usage.
 
 A user can pay only if they have a session, have presented an API key, or are being charged under a mandate. The
-limiter therefore needs the limits of those users only.
+limiter therefore needs the limits of those users only. It knows all merchants, because a stall is paid without a
+session.
 """
 
 import heapq
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from interbank.money import format_amount
 from interbank.v1 import operator_pb2 as pb
@@ -47,6 +48,16 @@ class ConfiguredLimits:
             self._users[user.name] = limits
         elif self._users.pop(user.name, None) and user.name in self._nearest:
             self._nearest.remove(user.name)
+
+    def use_merchants(self, users: Iterable[User]) -> None:
+        """Record which of these users are now cashiers, and which are stalls."""
+        for user in users:
+            self._limiter.cashiers.discard(user.name)
+            self._limiter.stalls.discard(user.name)
+            if user.merchant and user.merchant.is_cashier:
+                self._limiter.cashiers.add(user.name)
+            elif user.merchant:
+                self._limiter.stalls.add(user.name)
 
     def use_banks(self, banks: Mapping[str, Bank]) -> None:
         """Replace the net debit caps of all banks."""

@@ -170,7 +170,7 @@ class Gateway(Process):
         self.coordinator = self.state.coordinator
         self.coordinator.connected.update(dict.fromkeys(BANKS, False))
         self.coordinator.limiter.users, self.coordinator.limiter.caps = world.limits
-        self.coordinator.limiter.disabled = {*world.disabled}
+        self._load_users(self.state)
         self.coordinator.limiter.api_keys = dict.fromkeys(CUSTOMERS, API_KEY_LIMITS_MINOR)
         self.rule_checks = GatewayRuleChecks(self.coordinator, world)
         self._stream_checks = StreamChecks(self, world.disks[GATEWAY])
@@ -343,9 +343,14 @@ class Gateway(Process):
 
         async def reload(state: GatewayState) -> None:
             state.coordinator.limiter.users, state.coordinator.limiter.caps = self._world.limits
-            state.coordinator.limiter.disabled = {*self._world.disabled}
+            self._load_users(state)
 
         self.query(reload, lambda _: None)
+
+    def _load_users(self, state: GatewayState) -> None:
+        """Each disabled user is also a cashier, and carol is otherwise a stall."""
+        disabled, limiter = self._world.disabled, state.coordinator.limiter
+        limiter.disabled, limiter.cashiers, limiter.stalls = {*disabled}, {*disabled}, {"carol"} - disabled
 
     def close_window(self) -> None:
         """Close the open settlement window."""

@@ -178,6 +178,15 @@ class GatewayRuleChecks:
             used[bank] -= min(0, rules.sum_positions(self._log[:moment], self._ends)[-1][bank] + sent_minor)
         if transaction.kind is Kind.CHARGE and transaction.payer in limiter.disabled:
             found.add(Reason.PAYER_DISABLED)
+        is_purchase = transaction.kind in (
+            Kind.PAYMENT,
+            Kind.AUTHORIZATION,
+            Kind.CAPTURE,
+            Kind.MANDATE,
+            Kind.CHARGE,
+        )
+        if is_purchase and transaction.payer in limiter.cashiers and transaction.payee in limiter.stalls:
+            found.add(Reason.FLOAT_CANNOT_PAY_MERCHANT)
         if transaction.api_key_id:
             key, ordered = (
                 (transaction.payer, transaction.api_key_id),

@@ -1,0 +1,62 @@
+"""A cashier's float pays no stall, because her drawer would then show cash that never came in."""
+
+import pytest
+
+from nodes.core.models import Reason
+from tests.support.gateway.calling import approval, payment
+
+CASHIER = {"name": "Desk", "is_cashier": True}
+
+
+async def make_cashier(services, user="alice", name="Desk"):
+    await services.gateway.change(user, merchant=CASHIER | {"name": name})
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+async def test_a_float_pays_a_stall_in_no_way_not_even_under_an_earlier_consent(services, is_restarted):
+    mandate_id = await services.grant()
+    authorization = await services.order("alice", "Authorize", **payment())
+    links = [await services.ask(amount_minor=5), await services.ask()]
+    await make_cashier(services)
+    if is_restarted:
+        await services.fail_over()
+    declined = [
+        await services.order("bob", "Capture", original_id=authorization.transaction_id),
+        await services.order("bob", "Charge", mandate_id=mandate_id, amount_minor=5),
+        await services.order("alice", "Pay", **payment()),
+        await services.order("alice", "Authorize", **payment()),
+        await services.order("alice", "Approve", **approval(links[0])),
+        await services.order("alice", "Approve", **approval(links[1], grants_mandate=True)),
+    ]
+    assert [result.reason for result in declined] == [Reason.FLOAT_CANNOT_PAY_MERCHANT] * 6
+    assert not (await services.order("bob", "Void", original_id=authorization.transaction_id)).reason
+
+
+async def test_a_payment_from_before_she_became_a_cashier_keeps_its_outcome_and_can_be_refunded(services):
+    paid = await services.order("alice", "Pay", **(order := payment()))
+    await make_cashier(services)
+    await services.fail_over()
+    repeated = await services.order("alice", "Pay", **order)
+    assert (repeated.outcome, repeated.replayed) == (paid.outcome, True)
+    assert not (await services.order("bob", "Refund", original_id=paid.transaction_id)).reason
+
+
+async def test_a_cashier_can_refund_what_a_stall_has_paid_her(services):
+    await make_cashier(services)
+    paid = await services.order("bob", "Pay", **payment("bob", "alice"))
+    assert not (await services.order("alice", "Refund", original_id=paid.transaction_id)).reason
+
+
+@pytest.mark.parametrize(
+    ("user", "change"),
+    [
+        ("bob", {"remove_merchant": True}),
+        ("bob", {"merchant": CASHIER | {"name": "Gate"}}),
+        ("alice", {"remove_merchant": True}),
+    ],
+)
+async def test_the_rule_follows_what_the_two_users_are_now(services, user, change):
+    await make_cashier(services)
+    assert (await services.order("alice", "Pay", **payment())).reason == Reason.FLOAT_CANNOT_PAY_MERCHANT
+    await services.gateway.change(user, **change)
+    assert not (await services.order("alice", "Pay", **payment())).reason
