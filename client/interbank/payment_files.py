@@ -38,6 +38,8 @@ from interbank.spreadsheets import (
 
 FILE_BYTES_MAX = 128 * 2**20
 FILE_PAYMENTS_MAX = 200_000
+FILE_HASHES_MAX, FILE_IDS_MAX = 100_000, 100
+"""The most ``payment_hashes`` and ``end_to_end_ids`` in one ``RegisterFileRequest``."""
 
 _REFERENCE_MAX = 35
 _COLUMNS = ("payer", "payee", "amount", "currency", "memo", "end_to_end_id")
@@ -60,6 +62,7 @@ _REASON_CODES = {
     "account_closed": "AC04",
     "payee_cannot_receive": "AC03",
     "declined_by_bank": "MS03",
+    "float_cannot_pay_merchant": "AG01",
 }
 _ERROR_CODES: dict[type, str] = {PermissionDenied: "AG01", IdempotencyConflict: "AM05"}
 
@@ -180,10 +183,10 @@ class InvalidFile(InvalidArgument):
 
 
 class DuplicateFile(InvalidFile):
-    """A payment file contains the same payments and dates as another file from the last three days.
+    """A payment file repeats another file, or individual payments, from the last three days.
 
-    The message identifies the earlier file. If you really intend to make the payments again, call
-    `Client.pay_file` with ``force=True``.
+    The first of the ``mistakes`` describes the repetition, and any others are the lines that were already paid. If
+    you really intend to make the payments again, call `Client.pay_file` with ``force=True``.
     """
 
 
@@ -201,6 +204,13 @@ def _id_prefix(user: str, name: str) -> str:
     digest = bytearray(sha256(f"{user}\0{name}".encode()).digest()[:16])
     digest[6], digest[8] = digest[6] & 0x0F | 0x80, digest[8] & 0x3F | 0x80
     return str(UUID(bytes=bytes(digest)))[:-8]
+
+
+def hash_payment(payee_account: str, amount_minor: int, end_to_end_id: str) -> int:
+    """Return a payment's item of ``RegisterFileRequest.payment_hashes``, which is 0 without an end-to-end ID."""
+    if end_to_end_id.replace(" ", "").upper() in ("", "NOTPROVIDED"):  # the placeholder of ISO 20022
+        return 0
+    return int.from_bytes(sha256(f"{payee_account}\0{amount_minor}\0{end_to_end_id}".encode()).digest()[:8])
 
 
 def read_payment_file(

@@ -63,7 +63,11 @@ def pay_file(session: ShellSession, command: PayFile, prompt: Callable[[str], st
             has_outcomes = is_same and b"<TxSts>" in earlier
             if not has_outcomes and _write_report(report, refusal):
                 click.echo(f"Report: {report}", err=True)
-        reasons = f"{error.mistakes[0].message} (pay-file ... --force)" if is_duplicate else error
+        reasons = str(error)
+        if is_duplicate:
+            summary, *rows = error.mistakes
+            lines = [f"line {row.line}: {row.message}" for row in rows]
+            reasons = "\n".join([f"{summary.message} (pay-file ... --force)", *lines])
         raise CommandError(f"{source} is refused, and this run paid nothing:\n{reasons}") from error
     except OSError as error:
         raise CommandError(f"cannot read {source}: {error.strerror}") from error

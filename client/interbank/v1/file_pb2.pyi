@@ -140,6 +140,10 @@ class RegisterFileRequest(google.protobuf.message.Message):
     DATES_SHA256_FIELD_NUMBER: builtins.int
     COUNT_FIELD_NUMBER: builtins.int
     FORCE_FIELD_NUMBER: builtins.int
+    PAYMENT_HASHES_FIELD_NUMBER: builtins.int
+    FIRST_POSITION_FIELD_NUMBER: builtins.int
+    END_TO_END_IDS_FIELD_NUMBER: builtins.int
+    RESUME_AT_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name that identifies the file: the `MsgId` of a pain.001 file, or the idempotency key that the user chose
     for a CSV file. It must be 1 to 140 characters on one line. The name is scoped to the calling user and never
@@ -163,6 +167,29 @@ class RegisterFileRequest(google.protobuf.message.Message):
     """
     force: builtins.bool
     """If true, the file is registered even if it duplicates a recent file with another name."""
+    first_position: builtins.int
+    """The position in the file of the first payment in `payment_hashes`, counted from 0."""
+    resume_at: builtins.int
+    """The `resume_at` of the previous response, or 0 in the first call."""
+    @property
+    def payment_hashes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """A hash of each payment, in the order of the file. Optional. The gateway refuses the file if one of these
+        payments has no outcome yet, and equals a payment that the user has made in the last 72 hours. If the file is
+        already registered, only the payments that the user has made since its registration count.
+
+        The hash is the first 8 bytes, in big-endian order, of the SHA-256 hash of the payee's account as `user@BANK`,
+        the amount in minor units as a decimal number, and the end-to-end ID, separated by zero bytes. It is 0 if the
+        end-to-end ID is empty or `NOTPROVIDED`.
+
+        A request may contain up to 100,000 hashes. Send a larger file in parts, with `dry_run` for all but the last.
+        """
+
+    @property
+    def end_to_end_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """All end-to-end IDs in `payment_hashes`, if there are at most 100 different ones. Optional. The gateway then
+        looks them up in an index, instead of reading each of the user's payments of the last 72 hours.
+        """
+
     def __init__(
         self,
         *,
@@ -173,8 +200,12 @@ class RegisterFileRequest(google.protobuf.message.Message):
         dates_sha256: builtins.bytes = ...,
         count: builtins.int = ...,
         force: builtins.bool = ...,
+        payment_hashes: collections.abc.Iterable[builtins.int] | None = ...,
+        first_position: builtins.int = ...,
+        end_to_end_ids: collections.abc.Iterable[builtins.str] | None = ...,
+        resume_at: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["count", b"count", "dates_sha256", b"dates_sha256", "dry_run", b"dry_run", "force", b"force", "name", b"name", "payments_sha256", b"payments_sha256", "sha256", b"sha256"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["count", b"count", "dates_sha256", b"dates_sha256", "dry_run", b"dry_run", "end_to_end_ids", b"end_to_end_ids", "first_position", b"first_position", "force", b"force", "name", b"name", "payment_hashes", b"payment_hashes", "payments_sha256", b"payments_sha256", "resume_at", b"resume_at", "sha256", b"sha256"]) -> None: ...
 
 Global___RegisterFileRequest: typing_extensions.TypeAlias = RegisterFileRequest
 
@@ -187,6 +218,7 @@ class RegisterFileResponse(google.protobuf.message.Message):
     REPLAYED_FIELD_NUMBER: builtins.int
     LEGACY_FIELD_NUMBER: builtins.int
     HAS_OUTCOMES_FIELD_NUMBER: builtins.int
+    RESUME_AT_FIELD_NUMBER: builtins.int
     replayed: builtins.bool
     """True if the same file had already been registered under this name."""
     legacy: builtins.bool
@@ -196,14 +228,19 @@ class RegisterFileResponse(google.protobuf.message.Message):
     itself was lost in a recovery of the gateway's database. It is always false if the request does not set
     `count`.
     """
+    resume_at: builtins.int
+    """If it is not 0, the gateway has not finished checking `payment_hashes`, and has not recorded the file. Repeat
+    the request with this value as its `resume_at`.
+    """
     def __init__(
         self,
         *,
         replayed: builtins.bool = ...,
         legacy: builtins.bool = ...,
         has_outcomes: builtins.bool = ...,
+        resume_at: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["has_outcomes", b"has_outcomes", "legacy", b"legacy", "replayed", b"replayed"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["has_outcomes", b"has_outcomes", "legacy", b"legacy", "replayed", b"replayed", "resume_at", b"resume_at"]) -> None: ...
 
 Global___RegisterFileResponse: typing_extensions.TypeAlias = RegisterFileResponse
 

@@ -132,7 +132,8 @@ class FileServiceStub(typing.Generic[_FileServiceResolveAccountsType, _FileServi
 
     - `sha256`: the user has already registered different content under this name.
     - `force`: the user registered the same payments or the same bytes under another name within the last 72
-      hours.
+      hours, or has already made some of the payments in `payment_hashes`. In the latter case, up to 19 further
+      violations identify those payments by their positions in the file, as in `payments[0]`.
     """
 
     FindOutcomes: _FileServiceFindOutcomesType
@@ -189,7 +190,8 @@ class FileServiceServicer(metaclass=abc.ABCMeta):
 
         - `sha256`: the user has already registered different content under this name.
         - `force`: the user registered the same payments or the same bytes under another name within the last 72
-          hours.
+          hours, or has already made some of the payments in `payment_hashes`. In the latter case, up to 19 further
+          violations identify those payments by their positions in the file, as in `payments[0]`.
         """
 
     @abc.abstractmethod

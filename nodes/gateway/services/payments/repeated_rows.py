@@ -1,0 +1,97 @@
+"""Finds the rows of a payment file that the user has already paid, for example in an earlier version of the file.
+
+The user's recent payments come from the search index, so nothing is stored, and older history costs nothing.
+"""
+
+import time
+from functools import partial
+from itertools import chain
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from interbank.payment_files import file_payment_id, hash_payment
+from interbank.v1 import file_pb2 as pb
+from nodes.core.models import Decision, IdempotencyKey, Kind
+from nodes.core.validation import parse_payment_id
+from nodes.gateway.batch import ReadState
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.payments.search import SCAN_S
+from nodes.storage.copy import pages
+from nodes.storage.search import terms
+from nodes.storage.search.reader import Found, search
+
+_STEP_ROWS = 500
+_POSITION_BYTES = 4
+"""The length of the position with which a `file_payment_id` ends."""
+
+
+class Repeats(NamedTuple):
+    """The earlier payments that rows repeat, by the position of the row in its file."""
+
+    earlier: dict[int, Decision]
+    resume_at: int
+    """The newest sequence number that has not been examined, or 0 if the search is complete."""
+
+
+async def find_repeats(
+    engine: PaymentEngine, user: str, request: pb.RegisterFileRequest, since_us: int
+) -> Repeats:
+    """Compare a request's rows with the user's payments since ``since_us``, for as long as one call may search.
+
+    A row that has its own outcome is no repeat, because sending that row again pays nothing.
+    """
+    query, hashes = _recent_payments(user, request, since_us), set(request.payment_hashes) - {0}
+    own_prefix = row_key(user, request.name, 0)[0][:-_POSITION_BYTES]
+    paid: dict[int, Decision] = {}
+    resume_at, stop_s = request.resume_at, time.monotonic() + SCAN_S
+
+    async def read_step(state: ReadState) -> Found:
+        newest = min(resume_at or state.last_sequence, state.last_sequence)
+        return await search(state.store, query, range(newest, 0, -1), _STEP_ROWS)
+
+    while True:
+        decisions, rest = await engine.read(read_step)
+        for decision in decisions:
+            payment = decision.transaction
+            if payment.payer != user or payment.payment_id.startswith(own_prefix):
+                continue
+            payee = f"{payment.payee}@{payment.payee_bank}"
+            if (digest := hash_payment(payee, payment.amount_minor, payment.end_to_end_id)) in hashes:
+                paid.setdefault(digest, decision)
+        resume_at = rest.start if rest else 0
+        if not resume_at or time.monotonic() >= stop_s:
+            break
+    if not paid:
+        return Repeats({}, resume_at)
+    rows = enumerate(request.payment_hashes, request.first_position)
+    earlier = {position: paid[digest] for position, digest in rows if digest in paid}
+    for position in await _find_decided(engine, user, request.name, list(earlier)):
+        del earlier[position]
+    return Repeats(earlier, resume_at)
+
+
+def row_key(user: str, name: str, position: int) -> IdempotencyKey:
+    """Return the key of the payment at ``position`` in the user's file ``name``."""
+    return parse_payment_id(file_payment_id(user, name, position)), user
+
+
+def _recent_payments(user: str, request: pb.RegisterFileRequest, since_us: int) -> terms.Query:
+    by_ids = tuple(chain.from_iterable(terms.by_end_to_end_id(text, user) for text in request.end_to_end_ids))
+    query = terms.user_query(
+        user, by_ids or terms.by_payers([user]), lambda it: it.is_committed and it.kind is Kind.PAYMENT
+    )
+    return replace(query, decided_from_us=since_us)
+
+
+async def _find_decided(engine: PaymentEngine, user: str, name: str, positions: list[int]) -> list[int]:
+    """Return those of the positions whose rows have an outcome."""
+    decided: list[int] = []
+    for page in pages(positions):
+        keys = {row_key(user, name, position): position for position in page}
+        decided += [keys[key] for key in await engine.read(partial(_load_decisions, set(keys)))]
+    return decided
+
+
+async def _load_decisions(keys: set[IdempotencyKey], state: ReadState) -> dict[IdempotencyKey, Decision]:
+    return await state.store.load_decisions(keys)
