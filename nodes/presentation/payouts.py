@@ -29,6 +29,7 @@ LEFT_OUT_TEXTS = {
     LeftOut.IN_DOUBT: "An earlier payout is in doubt, and must be resolved first",
     LeftOut.MAIL_RESET: "The login was set through a mailed link, so the payout waits for seven days",
     LeftOut.RUN_FULL: "This run is full, so it waits for the next one",
+    LeftOut.ABANDONED: "The rest of the run was abandoned",
 }
 
 

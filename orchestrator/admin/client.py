@@ -280,6 +280,11 @@ class AdminClient(Connection):
         request = payout_pb2.StartPayoutRunRequest(run_id=run_id, actor=actor)
         return self._call(lambda: self._payouts.StartPayoutRun, request, timeout=_PAYOUT_TIMEOUT_S).run
 
+    def abandon_payout_run(self, run_id: str, actor: str) -> payout_pb2.PayoutRun:
+        """Seal a started payout run with only the payouts that have been withdrawn. It is safe to repeat."""
+        request = payout_pb2.AbandonPayoutRunRequest(run_id=run_id, actor=actor)
+        return self._call(lambda: self._payouts.AbandonPayoutRun, request, timeout=_PAYOUT_TIMEOUT_S).run
+
     def get_payout_run(self, run_id: str) -> payout_pb2.PayoutRun:
         """Return one payout run."""
         return self._call(lambda: self._payouts.GetPayoutRun, payout_pb2.GetPayoutRunRequest(run_id=run_id)).run

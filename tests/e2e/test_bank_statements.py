@@ -422,8 +422,8 @@ def test_operators_with_passkeys_use_every_form_of_the_payouts(campus, operators
     button(olga, "Import the statement").click()
     accept(olga, omar)
     warning = warn_of_execution(PayoutRun(is_executed=True, pain_version="09"))
-    printed = call(campus.folder, *download).stderr
-    assert (warning in printed, "Upload" in printed) == (True, False)
+    refused = call(campus.folder, *download[:-1], f"--out={tmp_path / 'again'}")
+    assert (refused.returncode, [*(tmp_path / "again").iterdir()]) == (1, [])
     olga.goto(path)
     expect(olga.locator("#executed")).to_have_text(warning)
     expect(olga.locator("#file form")).to_have_count(0)

@@ -156,7 +156,8 @@ def test_a_stall_is_paid_once_and_a_repeated_download_is_warned_of_first(cluster
     assert [*download(cluster, run)] == [first]
     warned = form.submit()
     assert (warned.status, len(warned.select("#downloads li"))) == (409, 1)
-    assert [*read_rows(warned.form("/file").submit())] == [first]
+    assert warned.form("/file").submit().status == 409
+    assert [*read_rows(warned.form("/file").submit(known_downloads="1"))] == [first]
     assert first not in offers(cluster, window)
     assert offers(cluster, close_window(cluster))[first] == "₹30.00"
     assert cluster.eve.get(f"{window}/payouts").follow().status == 200

@@ -184,6 +184,8 @@ class _PayoutLeftOutEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     """An earlier payout of the account is in doubt."""
     PAYOUT_LEFT_OUT_MAIL_RESET: _PayoutLeftOut.ValueType  # 13
     """Its owner has entered the IBAN, and has used a mailed link within the last seven days."""
+    PAYOUT_LEFT_OUT_ABANDONED: _PayoutLeftOut.ValueType  # 14
+    """The rest of its run was abandoned."""
 
 class PayoutLeftOut(_PayoutLeftOut, metaclass=_PayoutLeftOutEnumTypeWrapper):
     """Why an account is not paid."""
@@ -216,6 +218,8 @@ PAYOUT_LEFT_OUT_IN_DOUBT: PayoutLeftOut.ValueType  # 12
 """An earlier payout of the account is in doubt."""
 PAYOUT_LEFT_OUT_MAIL_RESET: PayoutLeftOut.ValueType  # 13
 """Its owner has entered the IBAN, and has used a mailed link within the last seven days."""
+PAYOUT_LEFT_OUT_ABANDONED: PayoutLeftOut.ValueType  # 14
+"""The rest of its run was abandoned."""
 Global___PayoutLeftOut: typing_extensions.TypeAlias = PayoutLeftOut
 
 class _PayoutResolution:
@@ -264,7 +268,7 @@ class _PayoutRunStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper.
     PAYOUT_RUN_STATE_PLANNED: _PayoutRunState.ValueType  # 1
     """It has moved no money."""
     PAYOUT_RUN_STATE_STARTED: _PayoutRunState.ValueType  # 2
-    """Its money is being withdrawn. If it was interrupted, repeat `StartPayoutRun`."""
+    """Its money is being withdrawn. If it was interrupted, repeat `StartPayoutRun`, or call `AbandonPayoutRun`."""
     PAYOUT_RUN_STATE_SEALED: _PayoutRunState.ValueType  # 3
     """Every payout is withdrawn or left out, and the content of the file is fixed."""
 
@@ -275,7 +279,7 @@ PAYOUT_RUN_STATE_UNSPECIFIED: PayoutRunState.ValueType  # 0
 PAYOUT_RUN_STATE_PLANNED: PayoutRunState.ValueType  # 1
 """It has moved no money."""
 PAYOUT_RUN_STATE_STARTED: PayoutRunState.ValueType  # 2
-"""Its money is being withdrawn. If it was interrupted, repeat `StartPayoutRun`."""
+"""Its money is being withdrawn. If it was interrupted, repeat `StartPayoutRun`, or call `AbandonPayoutRun`."""
 PAYOUT_RUN_STATE_SEALED: PayoutRunState.ValueType  # 3
 """Every payout is withdrawn or left out, and the content of the file is fixed."""
 Global___PayoutRunState: typing_extensions.TypeAlias = PayoutRunState
@@ -365,6 +369,7 @@ class Payout(google.protobuf.message.Message):
     IS_ERASED_FIELD_NUMBER: builtins.int
     SHORTFALL_MINOR_FIELD_NUMBER: builtins.int
     DESTINATION_FIELD_NUMBER: builtins.int
+    HELD_UNTIL_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The payout's ID."""
     run_id: builtins.str
@@ -423,6 +428,12 @@ class Payout(google.protobuf.message.Message):
     def destination(self) -> Global___PayoutDestination:
         """Where the next run would pay an owed payout, if that is known. Only `ListPayouts` sets it."""
 
+    @property
+    def held_until(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """When the hold after a mailed link ends, if it keeps this payout out of a run. It is set in a preview, and for an
+        owed payout in `ListPayouts`.
+        """
+
     def __init__(
         self,
         *,
@@ -450,9 +461,10 @@ class Payout(google.protobuf.message.Message):
         is_erased: builtins.bool = ...,
         shortfall_minor: builtins.int = ...,
         destination: Global___PayoutDestination | None = ...,
+        held_until: google.protobuf.timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["destination", b"destination", "resolved_at", b"resolved_at", "withdrawn_at", b"withdrawn_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "destination", b"destination", "end_to_end_id", b"end_to_end_id", "holder", b"holder", "iban", b"iban", "id", b"id", "is_cash", b"is_cash", "is_erased", b"is_erased", "left_out", b"left_out", "name", b"name", "notes", b"notes", "replaced_by", b"replaced_by", "replaces", b"replaces", "resolution", b"resolution", "resolved_at", b"resolved_at", "resolved_by", b"resolved_by", "returned_date", b"returned_date", "run_id", b"run_id", "sent_date", b"sent_date", "shortfall_minor", b"shortfall_minor", "state", b"state", "withdrawal_id", b"withdrawal_id", "withdrawn_at", b"withdrawn_at"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["destination", b"destination", "held_until", b"held_until", "resolved_at", b"resolved_at", "withdrawn_at", b"withdrawn_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "destination", b"destination", "end_to_end_id", b"end_to_end_id", "held_until", b"held_until", "holder", b"holder", "iban", b"iban", "id", b"id", "is_cash", b"is_cash", "is_erased", b"is_erased", "left_out", b"left_out", "name", b"name", "notes", b"notes", "replaced_by", b"replaced_by", "replaces", b"replaces", "resolution", b"resolution", "resolved_at", b"resolved_at", "resolved_by", b"resolved_by", "returned_date", b"returned_date", "run_id", b"run_id", "sent_date", b"sent_date", "shortfall_minor", b"shortfall_minor", "state", b"state", "withdrawal_id", b"withdrawal_id", "withdrawn_at", b"withdrawn_at"]) -> None: ...
 
 Global___Payout: typing_extensions.TypeAlias = Payout
 
@@ -556,7 +568,7 @@ class PayoutRun(google.protobuf.message.Message):
     """The SHA-256 hash of the file in hexadecimal, once the run is sealed."""
     is_executed: builtins.bool
     """True if a statement shows one of its payouts as sent or returned, or has a debit that names the run or one of
-    its payouts. The file must then not be uploaded.
+    its payouts. The file can then no longer be downloaded.
     """
     @property
     def planned_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
@@ -625,6 +637,7 @@ class GetPayoutStatusResponse(google.protobuf.message.Message):
     DESTINATION_FIELD_NUMBER: builtins.int
     PAYOUTS_FIELD_NUMBER: builtins.int
     HELD_UNTIL_FIELD_NUMBER: builtins.int
+    VOIDED_REQUEST_AT_FIELD_NUMBER: builtins.int
     @property
     def destination(self) -> Global___PayoutDestination:
         """The destination, if the user has one."""
@@ -639,15 +652,22 @@ class GetPayoutStatusResponse(google.protobuf.message.Message):
         not set if there is no such hold.
         """
 
+    @property
+    def voided_request_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """When the user made a request that has ended without her wish, because her login was reset or staff have removed
+        her IBAN. She must ask again to be paid.
+        """
+
     def __init__(
         self,
         *,
         destination: Global___PayoutDestination | None = ...,
         payouts: collections.abc.Iterable[Global___Payout] | None = ...,
         held_until: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        voided_request_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["destination", b"destination", "held_until", b"held_until"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["destination", b"destination", "held_until", b"held_until", "payouts", b"payouts"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["destination", b"destination", "held_until", b"held_until", "voided_request_at", b"voided_request_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["destination", b"destination", "held_until", b"held_until", "payouts", b"payouts", "voided_request_at", b"voided_request_at"]) -> None: ...
 
 Global___GetPayoutStatusResponse: typing_extensions.TypeAlias = GetPayoutStatusResponse
 
@@ -720,9 +740,15 @@ class CancelPayoutRequestResponse(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    IS_TOO_LATE_FIELD_NUMBER: builtins.int
+    is_too_late: builtins.bool
+    """True if nothing was cancelled, because a run has answered the request, or is answering it."""
     def __init__(
         self,
+        *,
+        is_too_late: builtins.bool = ...,
     ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["is_too_late", b"is_too_late"]) -> None: ...
 
 Global___CancelPayoutRequestResponse: typing_extensions.TypeAlias = CancelPayoutRequestResponse
 
@@ -992,6 +1018,51 @@ class StartPayoutRunResponse(google.protobuf.message.Message):
 Global___StartPayoutRunResponse: typing_extensions.TypeAlias = StartPayoutRunResponse
 
 @typing.final
+class AbandonPayoutRunRequest(google.protobuf.message.Message):
+    """The request message of `AbandonPayoutRun`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RUN_ID_FIELD_NUMBER: builtins.int
+    ACTOR_FIELD_NUMBER: builtins.int
+    run_id: builtins.str
+    """The ID of the run. Required."""
+    actor: builtins.str
+    """The user name of the person who acts. It is required with the operator's certificate. In a call with a session
+    token, it is ignored and the token's user is recorded instead.
+    """
+    def __init__(
+        self,
+        *,
+        run_id: builtins.str = ...,
+        actor: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "run_id", b"run_id"]) -> None: ...
+
+Global___AbandonPayoutRunRequest: typing_extensions.TypeAlias = AbandonPayoutRunRequest
+
+@typing.final
+class AbandonPayoutRunResponse(google.protobuf.message.Message):
+    """The response message of `AbandonPayoutRun`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RUN_FIELD_NUMBER: builtins.int
+    @property
+    def run(self) -> Global___PayoutRun:
+        """The sealed run."""
+
+    def __init__(
+        self,
+        *,
+        run: Global___PayoutRun | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["run", b"run"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["run", b"run"]) -> None: ...
+
+Global___AbandonPayoutRunResponse: typing_extensions.TypeAlias = AbandonPayoutRunResponse
+
+@typing.final
 class ListPayoutRunsRequest(google.protobuf.message.Message):
     """The request message of `ListPayoutRuns`."""
 
@@ -1136,19 +1207,25 @@ class DownloadPayoutFileRequest(google.protobuf.message.Message):
 
     RUN_ID_FIELD_NUMBER: builtins.int
     ACTOR_FIELD_NUMBER: builtins.int
+    KNOWN_DOWNLOADS_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     """The ID of the run. Required."""
     actor: builtins.str
     """The user name of the person who acts. It is required with the operator's certificate. In a call with a session
     token, it is ignored and the token's user is recorded instead.
     """
+    known_downloads: builtins.int
+    """The number of earlier downloads that the caller knows of. If it is set, any other number is refused."""
     def __init__(
         self,
         *,
         run_id: builtins.str = ...,
         actor: builtins.str = ...,
+        known_downloads: builtins.int | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "run_id", b"run_id"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_known_downloads", b"_known_downloads", "known_downloads", b"known_downloads"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_known_downloads", b"_known_downloads", "actor", b"actor", "known_downloads", b"known_downloads", "run_id", b"run_id"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_known_downloads", b"_known_downloads"]) -> typing.Literal["known_downloads"] | None: ...
 
 Global___DownloadPayoutFileRequest: typing_extensions.TypeAlias = DownloadPayoutFileRequest
 

@@ -79,6 +79,11 @@ class PayoutServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_payout__pb2.StartPayoutRunRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_payout__pb2.StartPayoutRunResponse.FromString,
                 _registered_method=True)
+        self.AbandonPayoutRun = channel.unary_unary(
+                '/interbank.v1.PayoutService/AbandonPayoutRun',
+                request_serializer=interbank_dot_v1_dot_payout__pb2.AbandonPayoutRunRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_payout__pb2.AbandonPayoutRunResponse.FromString,
+                _registered_method=True)
         self.ListPayoutRuns = channel.unary_unary(
                 '/interbank.v1.PayoutService/ListPayoutRuns',
                 request_serializer=interbank_dot_v1_dot_payout__pb2.ListPayoutRunsRequest.SerializeToString,
@@ -143,7 +148,8 @@ class PayoutServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def CancelPayoutRequest(self, request, context):
-        """Withdraws the caller's open request, if she has one, and erases its destination.
+        """Withdraws the caller's open request, if she has one, and erases its destination. It changes nothing if a run
+        has withdrawn her money, or may be doing so, and the response then says that.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -192,12 +198,29 @@ class PayoutServiceServicer(object):
         """Withdraws the planned amounts, and seals the run. A payout is left out if its destination has changed, if its
         request has ended, if its stall is now owed less, or if its bank declines the withdrawal.
 
+        For a started run, it does what is left, which needs approval again. Any operator can ask for that.
+
         Errors:
 
         - `NOT_FOUND`: the run does not exist.
         - `FAILED_PRECONDITION`: the plan is too old, or the request is waiting for a second operator (see
         `ProposalService`).
         - `UNAVAILABLE`: some payouts are left. Repeat the request.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AbandonPayoutRun(self, request, context):
+        """Seals a started run without withdrawing any more money. It waits until every withdrawal in flight is decided,
+        and leaves out the payouts that have not been withdrawn.
+
+        Errors:
+
+        - `NOT_FOUND`: the run does not exist.
+        - `FAILED_PRECONDITION`: the run has not been started, it was sealed with nothing to abandon, or the request is
+        waiting for a second operator (see `ProposalService`).
+        - `UNAVAILABLE`: the outcome of a withdrawal is not known yet. Repeat the request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -233,7 +256,8 @@ class PayoutServiceServicer(object):
 
         - `NOT_FOUND`: the run does not exist.
         - `FAILED_PRECONDITION`: the run is not sealed, or has no transfer. With the reason `FILE_OBSOLETE`, one of its
-        payouts is resolved, in doubt or erased.
+        payouts is resolved, in doubt or erased. With `FILE_EXECUTED`, a statement shows that the bank has acted on
+        the run. With `ALREADY_DOWNLOADED`, the run has other downloads than `known_downloads` says.
         - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and no shipment is
         known to contain the sealed run yet.
         - `DATA_LOSS`: the records no longer give the file that was sealed.
@@ -315,6 +339,11 @@ def add_PayoutServiceServicer_to_server(servicer, server):
                     servicer.StartPayoutRun,
                     request_deserializer=interbank_dot_v1_dot_payout__pb2.StartPayoutRunRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_payout__pb2.StartPayoutRunResponse.SerializeToString,
+            ),
+            'AbandonPayoutRun': grpc.unary_unary_rpc_method_handler(
+                    servicer.AbandonPayoutRun,
+                    request_deserializer=interbank_dot_v1_dot_payout__pb2.AbandonPayoutRunRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_payout__pb2.AbandonPayoutRunResponse.SerializeToString,
             ),
             'ListPayoutRuns': grpc.unary_unary_rpc_method_handler(
                     servicer.ListPayoutRuns,
@@ -568,6 +597,33 @@ class PayoutService(object):
             '/interbank.v1.PayoutService/StartPayoutRun',
             interbank_dot_v1_dot_payout__pb2.StartPayoutRunRequest.SerializeToString,
             interbank_dot_v1_dot_payout__pb2.StartPayoutRunResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AbandonPayoutRun(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.PayoutService/AbandonPayoutRun',
+            interbank_dot_v1_dot_payout__pb2.AbandonPayoutRunRequest.SerializeToString,
+            interbank_dot_v1_dot_payout__pb2.AbandonPayoutRunResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -153,6 +153,22 @@ _PayoutServiceStartPayoutRunType = typing_extensions.TypeVar(
     ],
 )
 
+_PayoutServiceAbandonPayoutRunType = typing_extensions.TypeVar(
+    '_PayoutServiceAbandonPayoutRunType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payout_pb2.AbandonPayoutRunRequest,
+        interbank.v1.payout_pb2.AbandonPayoutRunResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payout_pb2.AbandonPayoutRunRequest,
+        interbank.v1.payout_pb2.AbandonPayoutRunResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payout_pb2.AbandonPayoutRunRequest,
+        interbank.v1.payout_pb2.AbandonPayoutRunResponse,
+    ],
+)
+
 _PayoutServiceListPayoutRunsType = typing_extensions.TypeVar(
     '_PayoutServiceListPayoutRunsType',
     grpc.UnaryUnaryMultiCallable[
@@ -249,7 +265,7 @@ _PayoutServiceResolvePayoutsType = typing_extensions.TypeVar(
     ],
 )
 
-class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _PayoutServiceRequestPayoutType, _PayoutServiceCancelPayoutRequestType, _PayoutServiceGetPayoutDestinationType, _PayoutServiceSetPayoutDestinationType, _PayoutServicePreviewPayoutRunType, _PayoutServicePlanPayoutRunType, _PayoutServiceStartPayoutRunType, _PayoutServiceListPayoutRunsType, _PayoutServiceGetPayoutRunType, _PayoutServiceListPayoutsType, _PayoutServiceDownloadPayoutFileType, _PayoutServiceRecordShipmentType, _PayoutServiceResolvePayoutsType]):
+class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _PayoutServiceRequestPayoutType, _PayoutServiceCancelPayoutRequestType, _PayoutServiceGetPayoutDestinationType, _PayoutServiceSetPayoutDestinationType, _PayoutServicePreviewPayoutRunType, _PayoutServicePlanPayoutRunType, _PayoutServiceStartPayoutRunType, _PayoutServiceAbandonPayoutRunType, _PayoutServiceListPayoutRunsType, _PayoutServiceGetPayoutRunType, _PayoutServiceListPayoutsType, _PayoutServiceDownloadPayoutFileType, _PayoutServiceRecordShipmentType, _PayoutServiceResolvePayoutsType]):
     """Pays out wallets with one file for the real bank. The gateway serves it.
 
     A **payout** is a withdrawal whose money the operator transfers to its owner's IBAN. A **run** is a list of
@@ -290,6 +306,10 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.payout_pb2.StartPayoutRunRequest,
             interbank.v1.payout_pb2.StartPayoutRunResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.payout_pb2.AbandonPayoutRunRequest,
+            interbank.v1.payout_pb2.AbandonPayoutRunResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.payout_pb2.ListPayoutRunsRequest,
@@ -352,6 +372,10 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
             interbank.v1.payout_pb2.StartPayoutRunResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.payout_pb2.AbandonPayoutRunRequest,
+            interbank.v1.payout_pb2.AbandonPayoutRunResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.payout_pb2.ListPayoutRunsRequest,
             interbank.v1.payout_pb2.ListPayoutRunsResponse,
         ],
@@ -394,7 +418,9 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
     """
 
     CancelPayoutRequest: _PayoutServiceCancelPayoutRequestType
-    """Withdraws the caller's open request, if she has one, and erases its destination."""
+    """Withdraws the caller's open request, if she has one, and erases its destination. It changes nothing if a run
+    has withdrawn her money, or may be doing so, and the response then says that.
+    """
 
     GetPayoutDestination: _PayoutServiceGetPayoutDestinationType
     """Returns the destination of a user."""
@@ -426,12 +452,26 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
     """Withdraws the planned amounts, and seals the run. A payout is left out if its destination has changed, if its
     request has ended, if its stall is now owed less, or if its bank declines the withdrawal.
 
+    For a started run, it does what is left, which needs approval again. Any operator can ask for that.
+
     Errors:
 
     - `NOT_FOUND`: the run does not exist.
     - `FAILED_PRECONDITION`: the plan is too old, or the request is waiting for a second operator (see
       `ProposalService`).
     - `UNAVAILABLE`: some payouts are left. Repeat the request.
+    """
+
+    AbandonPayoutRun: _PayoutServiceAbandonPayoutRunType
+    """Seals a started run without withdrawing any more money. It waits until every withdrawal in flight is decided,
+    and leaves out the payouts that have not been withdrawn.
+
+    Errors:
+
+    - `NOT_FOUND`: the run does not exist.
+    - `FAILED_PRECONDITION`: the run has not been started, it was sealed with nothing to abandon, or the request is
+      waiting for a second operator (see `ProposalService`).
+    - `UNAVAILABLE`: the outcome of a withdrawal is not known yet. Repeat the request.
     """
 
     ListPayoutRuns: _PayoutServiceListPayoutRunsType
@@ -453,7 +493,8 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
 
     - `NOT_FOUND`: the run does not exist.
     - `FAILED_PRECONDITION`: the run is not sealed, or has no transfer. With the reason `FILE_OBSOLETE`, one of its
-      payouts is resolved, in doubt or erased.
+      payouts is resolved, in doubt or erased. With `FILE_EXECUTED`, a statement shows that the bank has acted on
+      the run. With `ALREADY_DOWNLOADED`, the run has other downloads than `known_downloads` says.
     - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and no shipment is
       known to contain the sealed run yet.
     - `DATA_LOSS`: the records no longer give the file that was sealed.
@@ -516,6 +557,10 @@ PayoutServiceAsyncStub: typing_extensions.TypeAlias = PayoutServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.payout_pb2.StartPayoutRunRequest,
         interbank.v1.payout_pb2.StartPayoutRunResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payout_pb2.AbandonPayoutRunRequest,
+        interbank.v1.payout_pb2.AbandonPayoutRunResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.payout_pb2.ListPayoutRunsRequest,
@@ -583,7 +628,9 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.payout_pb2.CancelPayoutRequestRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.payout_pb2.CancelPayoutRequestResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.CancelPayoutRequestResponse]]:
-        """Withdraws the caller's open request, if she has one, and erases its destination."""
+        """Withdraws the caller's open request, if she has one, and erases its destination. It changes nothing if a run
+        has withdrawn her money, or may be doing so, and the response then says that.
+        """
 
     @abc.abstractmethod
     def GetPayoutDestination(
@@ -640,12 +687,31 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         """Withdraws the planned amounts, and seals the run. A payout is left out if its destination has changed, if its
         request has ended, if its stall is now owed less, or if its bank declines the withdrawal.
 
+        For a started run, it does what is left, which needs approval again. Any operator can ask for that.
+
         Errors:
 
         - `NOT_FOUND`: the run does not exist.
         - `FAILED_PRECONDITION`: the plan is too old, or the request is waiting for a second operator (see
           `ProposalService`).
         - `UNAVAILABLE`: some payouts are left. Repeat the request.
+        """
+
+    @abc.abstractmethod
+    def AbandonPayoutRun(
+        self,
+        request: interbank.v1.payout_pb2.AbandonPayoutRunRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.payout_pb2.AbandonPayoutRunResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.AbandonPayoutRunResponse]]:
+        """Seals a started run without withdrawing any more money. It waits until every withdrawal in flight is decided,
+        and leaves out the payouts that have not been withdrawn.
+
+        Errors:
+
+        - `NOT_FOUND`: the run does not exist.
+        - `FAILED_PRECONDITION`: the run has not been started, it was sealed with nothing to abandon, or the request is
+          waiting for a second operator (see `ProposalService`).
+        - `UNAVAILABLE`: the outcome of a withdrawal is not known yet. Repeat the request.
         """
 
     @abc.abstractmethod
@@ -687,7 +753,8 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
 
         - `NOT_FOUND`: the run does not exist.
         - `FAILED_PRECONDITION`: the run is not sealed, or has no transfer. With the reason `FILE_OBSOLETE`, one of its
-          payouts is resolved, in doubt or erased.
+          payouts is resolved, in doubt or erased. With `FILE_EXECUTED`, a statement shows that the bank has acted on
+          the run. With `ALREADY_DOWNLOADED`, the run has other downloads than `known_downloads` says.
         - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and no shipment is
           known to contain the sealed run yet.
         - `DATA_LOSS`: the records no longer give the file that was sealed.

@@ -185,7 +185,7 @@ class Proposal(google.protobuf.message.Message):
     payout_window: builtins.int
     """For a payout (see `FundingService`), the number of its window. It is 0 for other requests."""
     payout_run_id: builtins.str
-    """For `StartPayoutRun`, the ID of the run. It is empty for other requests."""
+    """For `StartPayoutRun` and `AbandonPayoutRun`, the ID of the run. It is empty for other requests."""
     @property
     def details(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Proposal.Detail]:
         """A description of every field of the request that has an effect. Passwords and password hashes are never

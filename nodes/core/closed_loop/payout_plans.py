@@ -9,7 +9,7 @@ The same function, `find_obstacle`, judges an account when the run is planned an
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from itertools import dropwhile
 from statistics import median_low
 from typing import NamedTuple
@@ -109,7 +109,7 @@ def address(run: PayoutRun, payout: Payout, payee: Payee) -> Payout:
     )
 
 
-def find_obstacle(run: PayoutRun, payout: Payout, payee: Payee, started_runs: Collection[str]) -> LeftOut:
+def find_obstacle(run: PayoutRun, payout: Payout, payee: Payee, started_runs: Container[str]) -> LeftOut:
     """Return why an addressed payout must not be paid now, apart from its amount.
 
     ``started_runs`` are the IDs of the runs that are started and not sealed. A payout of such a run may have a

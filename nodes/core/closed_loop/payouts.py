@@ -132,6 +132,7 @@ class LeftOut(IntEnum):
     RUN_FULL = 11
     IN_DOUBT = 12
     MAIL_RESET = 13
+    ABANDONED = 14
 
 
 class PayoutResolution(IntEnum):

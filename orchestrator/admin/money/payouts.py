@@ -18,7 +18,7 @@ from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.core.closed_loop.payouts import LeftOut, Note
 from nodes.presentation import payout_spreadsheet
-from nodes.presentation.payouts import LEFT_OUT_TEXTS, NOTE_TEXTS, warn_of_execution
+from nodes.presentation.payouts import LEFT_OUT_TEXTS, NOTE_TEXTS
 from orchestrator.admin.client import AdminClient
 from orchestrator.admin.registry.users import confirm
 from orchestrator.output.console import Progress, render_table
@@ -37,7 +37,7 @@ def find_unfinished(gateway: AdminClient, bank: str, window: int) -> pb.PayoutRu
     """Return a run for these accounts that has been started, and whose file nobody has received yet."""
     for run in gateway.list_payout_runs():
         is_open = 0 < count(run, pb.PAYOUT_STATE_OPEN) == count(run) - count(run, pb.PAYOUT_STATE_LEFT_OUT)
-        is_waiting = run.pain_version and is_open and not run.downloads
+        is_waiting = run.pain_version and is_open and not (run.downloads or run.is_executed)
         if (run.bank, run.window) == (bank, window) and (run.state == pb.PAYOUT_RUN_STATE_STARTED or is_waiting):
             return run
     return None
@@ -75,10 +75,8 @@ def download(gateway: AdminClient, run_id: str, actor: str) -> pb.DownloadPayout
     )
 
 
-def advise(run: pb.PayoutRun, file: Path | None, spreadsheet: Path, *, is_repeat: bool) -> str:
+def advise(file: Path | None, spreadsheet: Path, *, is_repeat: bool) -> str:
     """Return what to do with the files of a run that have just been saved."""
-    if warning := warn_of_execution(run):
-        return f"WARNING: {warning}\nThe copies in {spreadsheet.parent} are only for your records."
     action = f"Upload {file} to the bank once" if file else f"Make the transfers that are in {spreadsheet}"
     if is_repeat:
         action = f"WARNING: This is a repeated download. {action}, and only if the bank has none of its transfers"

@@ -82,7 +82,7 @@ def run_payouts(
 
     The command shows every payout, the unusual ones first, and asks before it moves money. If the cluster ships
     off site, it then waits for the next shipment. After an interruption, repeat the command, which finishes that
-    run instead of planning another.
+    run instead of planning another, or use `cluster payout abandon`.
 
     The exit code is 3 if a payout that you confirmed had to be left out, and 1 if there is nobody to pay.
 
@@ -172,7 +172,7 @@ def _save(
     if file:
         atomic_write(file, response.content)
     payouts.save_spreadsheet(spreadsheet, run, rows, zone, dialect)
-    advice = payouts.advise(run, file, spreadsheet, is_repeat=bool(response.earlier_downloads))
+    advice = payouts.advise(file, spreadsheet, is_repeat=bool(response.earlier_downloads))
     print_result(
         output,
         f"run {run.id}: {payouts.totals(run)}\n{advice}",
@@ -181,6 +181,35 @@ def _save(
         spreadsheet=str(spreadsheet),
         is_repeat=bool(response.earlier_downloads),
     )
+
+
+@payout.command()
+@click.argument("run_id", metavar="RUN")
+@by_option
+@output_option
+@folder_option
+def abandon(*, run_id: str, actor: str, output: str, folder: ClusterFolder) -> None:
+    """End an interrupted run without withdrawing any more money.
+
+    RUN is an ID from `cluster payout ls`. Its file will contain the payouts that have been withdrawn, and the
+    others wait for the next run. The command works even while the bank is down.
+
+    \b
+    Examples:
+      cluster payout abandon RUN
+    """
+    from interbank.v1.payout_pb2 import PAYOUT_STATE_OPEN
+    from orchestrator.admin.client import connect_gateway
+    from orchestrator.admin.money import payouts
+    from orchestrator.admin.registry.users import confirm
+    from orchestrator.config.cluster_yaml import load_config
+
+    with connect_gateway(load_config(folder.config)) as gateway:
+        run = confirm(lambda: gateway.abandon_payout_run(run_id, actor))
+    lines = [f"run {run.id}: {payouts.totals(run)}"]
+    if payouts.count(run, PAYOUT_STATE_OPEN) and not run.downloads:
+        lines.append(f"Save the file for the bank with `cluster payout download {run.id} --out DIR`.")
+    print_result(output, "\n".join(lines), run=payouts.run_to_json(run))
 
 
 @payout.command()
@@ -196,7 +225,8 @@ def download(
     """Save the file and the spreadsheet of a run.
 
     RUN is an ID from `cluster payout ls`. Every download gives the same file, and warns of the earlier downloads.
-    The file is refused once one of its payouts has been resolved.
+    The gateway refuses once a statement shows that the bank has executed the run, or one of its payouts has been
+    resolved.
 
     \b
     Examples:

@@ -24,6 +24,7 @@ REQUESTS: dict[str, dict[str, Any]] = {
     "PreviewPayoutRun": {"bank": "HDFC", "excluded_accounts": ["alice@HDFC"]},
     "PlanPayoutRun": {"bank": "HDFC", "excluded_accounts": ["alice@HDFC"], "actor": "priya"},
     "StartPayoutRun": {"run_id": _PLANNED, "actor": "priya"},
+    "AbandonPayoutRun": {"run_id": _PLANNED, "actor": "priya"},
     "ListPayoutRuns": {},
     "GetPayoutRun": {"run_id": _SEALED},
     "ListPayouts": {"run_id": _SEALED, "user": "bob", "states": ["PAYOUT_STATE_OPEN"]},

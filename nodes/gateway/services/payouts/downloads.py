@@ -10,7 +10,7 @@ import asyncio
 
 from interbank.v1 import payout_pb2 as pb
 from nodes.common.clock import clock
-from nodes.core.closed_loop.payouts import Download, Payout, PayoutRun, with_download
+from nodes.core.closed_loop.payouts import Download, Payout, PayoutRun, downloads_of, with_download
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import parse_actor
@@ -57,6 +57,12 @@ class Downloads:
 
         async def record(state: GatewayState) -> PayoutRun:
             current, _ = await self._load(state.store.tables, run.id)  # Staff may have resolved a payout since.
+            if request.HasField("known_downloads") and request.known_downloads != len(downloads_of(current)):
+                raise FailedPrecondition(
+                    f"the payout run {run.id} has already been downloaded",
+                    advice="confirm that the bank has not received its transfers, and download it again",
+                    reason="ALREADY_DOWNLOADED",
+                )
             self._audit.record(caller, "download_payout_file", run=run.id, actor=actor)
             await state.store.commit(save_payouts(runs=[with_download(current, Download(clock.now_us(), actor))]))
             return current
@@ -71,7 +77,15 @@ class Downloads:
         if not (run_id.isascii() and run_id.isprintable() and (run := await tables.payouts.load_run(run_id))):
             raise NotFound("there is no payout run with this ID")
         if not run.sealed_at_us:
-            raise FailedPrecondition(f"the payout run {run.id} has no file yet", advice="start or finish it first")
+            raise FailedPrecondition(
+                f"the payout run {run.id} has no file yet", advice="finish it, or abandon the rest"
+            )
+        if await tables.payouts.is_executed(run):
+            raise FailedPrecondition(
+                f"a statement shows that the bank has executed the run {run.id}, so its file would pay twice",
+                advice="resolve any payout that the bank has not sent",
+                reason="FILE_EXECUTED",
+            )
         # A log that was begun by a later recovery has a serial number only once it contains every table.
         if self._needs_shipment and not run.downloads and self._shipped < (run.sealed_timeline, run.sealed_serial):
             raise Unavailable(

@@ -1,10 +1,9 @@
-"""The operator's action that starts a payout run (`nodes.gateway.services.proposals.action`).
+"""The operator's actions that start, finish and abandon a payout run (`nodes.gateway.services.proposals.action`).
 
 The audit log records a proposal's details, so only its steps contain names and IBANs.
 """
 
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 
 from interbank.money import format_money
@@ -12,27 +11,42 @@ from interbank.v1 import payout_pb2 as pb
 from interbank.v1 import proposal_pb2
 from nodes.core.closed_loop.batches import describe_largest, shorten
 from nodes.core.closed_loop.payout_plans import review_order
-from nodes.core.closed_loop.payouts import Note, Payout, PayoutRun, PayoutState, state_of
+from nodes.core.closed_loop.payouts import LeftOut, Note, Payout, PayoutRun, PayoutState, state_of
+from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.payments.payout_labels import find_month
 from nodes.gateway.services.payouts.records import read_payouts, require_run
-from nodes.gateway.services.payouts.runs import check_plan
-from nodes.gateway.services.proposals.action import DONE, Action, Description, Detail, Outcome, Scope, warn
+from nodes.gateway.services.payouts.runs import abandon_run, check_plan, require_started
+from nodes.gateway.services.proposals.action import (
+    DONE,
+    Action,
+    Description,
+    Detail,
+    Outcome,
+    Premises,
+    Scope,
+    warn,
+)
 from nodes.gateway.services.reconciliation.books import Books, find_cut
 from nodes.presentation.payouts import LEFT_OUT_TEXTS, NOTE_TEXTS
 from nodes.rpc.errors import FailedPrecondition, NotFound
+
+_Request = pb.StartPayoutRunRequest | pb.AbandonPayoutRunRequest
 
 
 async def _describe(request: pb.StartPayoutRunRequest, scope: Scope) -> Description:
     engine = scope.engine
     run = await engine.query(partial(check_plan, request.run_id))
-    if request.actor != run.planned_by:  # The notes say which IBANs the planner has set.
+    # The notes say which IBANs the planner has set, and an approver must not take them for the proposer's.
+    if request.actor != run.planned_by and not run.started_at_us:
         raise FailedPrecondition(f"{run.planned_by} has planned this run: plan one yourself, and propose that")
     payouts = review_order(await read_payouts(engine, run.id))
+    payouts = [payout for payout in payouts if not payout.left_out] or payouts
     total = format_money(sum(payout.amount_minor for payout in payouts), run.currency)
     accounts, noun = {payout.account for payout in payouts}, "stalls" if run.window else "members"
-    title = f"Pay out {total} to " + (f"{len(accounts):,} {noun}" if len(accounts) > 1 else payouts[0].account)
+    payees = f"{len(accounts):,} {noun}" if len(accounts) > 1 else payouts[0].account
+    title = f"{'Finish paying out' if run.started_at_us else 'Pay out'} {total} to {payees}"
     source = f"One file for the account {run.debtor_iban}" if run.pain_version else "By hand, from a spreadsheet"
     details = [
         ("Run", run.id),
@@ -44,8 +58,11 @@ async def _describe(request: pb.StartPayoutRunRequest, scope: Scope) -> Descript
             "Each amount below is withdrawn once, and is then paid to the IBAN beside it. A payout is left out if"
             " its IBAN has changed, its request has ended or its money is no longer there.",
         ),
-        *await _describe_books(engine, run),
     ]
+    if run.started_at_us:  # The books need the bank, which may still be down.
+        details += [("Planned by", run.planned_by), *_describe_progress(run, payouts)]
+    else:
+        details += await _describe_books(engine, run)
     for note in Note:
         if noted := [payout.account for payout in payouts if payout.notes & note]:
             text = f"{NOTE_TEXTS[note]}: {shorten(noted)}"
@@ -54,6 +71,30 @@ async def _describe(request: pb.StartPayoutRunRequest, scope: Scope) -> Descript
         month = await engine.query(partial(find_month, run.window))
         title += f" for {month:%B %Y}" if month else f" for window {run.window}"
     return Description(title, details)
+
+
+async def _describe_abandoning(request: pb.AbandonPayoutRunRequest, scope: Scope) -> Description:
+    run = await scope.engine.query(partial(require_started, request.run_id))
+    details = [
+        ("Run", run.id),
+        ("Planned by", run.planned_by),
+        *_describe_progress(run, await read_payouts(scope.engine, run.id)),
+        (
+            "Effect",
+            "No further withdrawal is ordered. The run pays only the money that has left its accounts, including"
+            " any withdrawal that was in progress at the interruption. The others wait for the next run.",
+        ),
+    ]
+    return Description(f"Abandon the rest of a payout run for {'stalls' if run.window else 'members'}", details)
+
+
+def _describe_progress(run: PayoutRun, payouts: Sequence[Payout]) -> list[Detail]:
+    withdrawn_minor = sum(payout.amount_minor for payout in payouts if payout.withdrawal_id)
+    left_minor = sum(payout.amount_minor for payout in payouts if state_of(payout) is PayoutState.PLANNED)
+    return [
+        ("Already withdrawn", format_money(withdrawn_minor, run.currency)),
+        ("Left", format_money(left_minor, run.currency)),
+    ]
 
 
 async def _describe_books(engine: PaymentEngine, run: PayoutRun) -> list[Detail]:
@@ -77,6 +118,27 @@ async def _list_steps(
     return [_to_step(payout, names[payout.account]) for payout in payouts]
 
 
+async def _list_abandoned(
+    request: pb.AbandonPayoutRunRequest, engine: PaymentEngine, _: int
+) -> Sequence[proposal_pb2.ProposalStep]:
+    payouts = [
+        payout
+        for payout in review_order(await read_payouts(engine, request.run_id))
+        if state_of(payout) is PayoutState.PLANNED or payout.left_out is LeftOut.ABANDONED
+    ]
+    names = await read_owner_names(engine, {payout.account for payout in payouts})
+    return [
+        proposal_pb2.ProposalStep(
+            action="Leave out",
+            account=payout.account,
+            name=names[payout.account],
+            amount_minor=payout.amount_minor,
+            state=proposal_pb2.STEP_STATE_DONE if payout.left_out else proposal_pb2.STEP_STATE_LEFT,
+        )
+        for payout in payouts
+    ]
+
+
 def _to_step(payout: Payout, name: str) -> proposal_pb2.ProposalStep:
     states = {
         PayoutState.PLANNED: proposal_pb2.STEP_STATE_LEFT,
@@ -96,11 +158,37 @@ def _to_step(payout: Payout, name: str) -> proposal_pb2.ProposalStep:
     )
 
 
-async def _is_started(request: pb.StartPayoutRunRequest, scope: Scope) -> bool:
-    """Return whether a run has been approved, so that one operator can finish it without its proposal."""
-    with suppress(NotFound):  # The description and the RPC report that.
-        return bool((await scope.engine.query(partial(require_run, request.run_id))).started_at_us)
-    return False
+async def _find_run(request: _Request, engine: PaymentEngine) -> PayoutRun | None:
+    try:
+        return await engine.query(partial(require_run, request.run_id))
+    except NotFound:  # The description and the RPC report that.
+        return None
+
+
+async def _is_sealed(request: _Request, scope: Scope) -> bool:
+    run = await _find_run(request, scope.engine)
+    return bool(run and run.sealed_at_us)
+
+
+async def _abandon_rest(request: pb.StartPayoutRunRequest, engine: PaymentEngine) -> None:
+    run = await _find_run(request, engine)
+    if run and run.started_at_us and not run.sealed_at_us:
+        await abandon_run(engine, run.id)
+
+
+async def _read_premises(request: pb.StartPayoutRunRequest, engine: PaymentEngine, access: Access) -> Premises:
+    """One changed payout is only left out, or any member could hold up the others by cancelling her request."""
+    run = await _find_run(request, engine)
+    if run is None:
+        return {"the plan of this run": False}
+    if run.started_at_us:
+        return {}
+    bank = access.registry.banks.get(run.bank)
+    return {"the plan of this run": True, f"the real account of {run.bank}": bank and bank.iban}
+
+
+def _name_subject(request: _Request) -> str:
+    return f"the payout run {request.run_id}"
 
 
 def _judge(response: pb.StartPayoutRunResponse) -> Outcome:
@@ -111,11 +199,20 @@ def _judge(response: pb.StartPayoutRunResponse) -> Outcome:
 
 START_PAYOUT_RUN = Action(
     pb.StartPayoutRunRequest,
-    subject=lambda _: "",
+    subject=_name_subject,
     describe=_describe,
-    effect=lambda request: request.run_id,
-    is_repeat=_is_started,
+    premises=_read_premises,
+    is_repeat=_is_sealed,
     judge=_judge,
+    abandon=_abandon_rest,
     list_steps=_list_steps,
+    annotate=lambda request: proposal_pb2.Proposal(payout_run_id=request.run_id),
+)
+ABANDON_PAYOUT_RUN = Action(
+    pb.AbandonPayoutRunRequest,
+    subject=_name_subject,
+    describe=_describe_abandoning,
+    is_repeat=_is_sealed,
+    list_steps=_list_abandoned,
     annotate=lambda request: proposal_pb2.Proposal(payout_run_id=request.run_id),
 )

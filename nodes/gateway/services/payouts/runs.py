@@ -1,20 +1,20 @@
 """Starts a planned run, withdraws its money a page at a time, and seals it.
 
 The decisions under a payout's payment IDs say whether its money has moved, and its record follows them. A run can
-therefore be interrupted between any two commits, and a repeat does what is left.
+therefore be interrupted between any two commits. A repeat then does what is left, or the rest is abandoned.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import partial
 
 from msgspec.structs import replace
 
 from nodes.common.clock import clock
 from nodes.core.closed_loop.batches import PAYOUT_REASON, account_of, is_final_decline
-from nodes.core.closed_loop.payout_plans import find_obstacle, is_expired, void_earlier_plans
+from nodes.core.closed_loop.payout_plans import Payee, find_obstacle, is_expired, void_earlier_plans
 from nodes.core.closed_loop.payouts import LeftOut, Payout, PayoutRun, PayoutState, payout_id_of, state_of
-from nodes.core.models import BY_OPERATOR, Decision, Kind
+from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind
 from nodes.core.validation import format_payment_id
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
@@ -29,6 +29,10 @@ from nodes.storage.copy import pages
 from nodes.storage.gateway_tables import save_payouts
 
 _MEMBER_REASON = "Payout to your bank account"
+_IN_FLIGHT_POLL_S = 0.05
+
+_FindObstacle = Callable[[Payout, Payee, Container[str]], LeftOut]
+"""Says why a payout is not withdrawn. The last argument is the result of `load_started_runs`."""
 
 
 async def check_plan(run_id: str, state: ReadState) -> PayoutRun:
@@ -62,9 +66,8 @@ async def start_run(engine: PaymentEngine, funder: Funder, run_id: str, actor: s
         with after_first_commit():
             owed_minor = await find_owed(engine, run.window) if run.window else {}
             reason = PAYOUT_REASON.format(run.window) if run.window else _MEMBER_REASON
-            planned = [it.id for it in await read_payouts(engine, run.id) if state_of(it) is PayoutState.PLANNED]
-            for page in pages(planned, PAGE):
-                advance = partial(_advance, run, page, owed_minor)
+            for page in pages(await _list_planned(engine, run), PAGE):
+                advance = partial(_advance, page, partial(_find_obstacle, run, owed_minor))
                 try:
                     await funder.order_payouts(Kind.WITHDRAWAL, await engine.query(advance), reason, actor)
                 except RpcError:  # A cancelled call must not wait for the engine, which may have stopped.
@@ -75,14 +78,61 @@ async def start_run(engine: PaymentEngine, funder: Funder, run_id: str, actor: s
             await _seal(engine, run)
 
 
+async def require_started(run_id: str, state: ReadState) -> PayoutRun:
+    """Return a run that has been started, and may be sealed. Raises `RpcError`."""
+    if not (run := await require_run(run_id, state)).started_at_us:
+        raise FailedPrecondition(
+            "this payout run has not been started, so there is nothing to abandon: its plan lapses after two days"
+        )
+    return run
+
+
+async def abandon_run(engine: PaymentEngine, run_id: str) -> None:
+    """Leave out the payouts of a started run that have not been withdrawn, and seal it. It needs no bank.
+
+    Raises `RpcError`, which is `Unavailable` if a repeat can do more.
+    """
+    async with payout_lock(engine):
+        if (run := await engine.query(partial(require_started, run_id))).sealed_at_us:
+            if not any(payout.left_out is LeftOut.ABANDONED for payout in await read_payouts(engine, run.id)):
+                raise FailedPrecondition("this payout run is finished, so there is nothing to abandon")
+            return
+        for page in pages(await _list_planned(engine, run), PAGE):
+            while undecided := await engine.query(partial(_advance, page, lambda *_: LeftOut.ABANDONED)):
+                # An attempt in flight ends by its deadline, but a contradicted one only with a recovery.
+                if _payouts_among(engine.coordinator.contradicted) & {payout.id for payout in undecided}:
+                    raise Unavailable(
+                        f"{run.bank} has recorded a withdrawal of this run that the gateway has lost",
+                        advice="ask the administrator to run `cluster status`",
+                    )
+                await asyncio.sleep(_IN_FLIGHT_POLL_S)
+        await _seal(engine, run)
+
+
+async def _list_planned(engine: PaymentEngine, run: PayoutRun) -> list[str]:
+    return [payout.id for payout in await read_payouts(engine, run.id) if state_of(payout) is PayoutState.PLANNED]
+
+
+def _payouts_among(attempts: Iterable[IdempotencyKey]) -> set[str]:
+    return {payout_id_of(payment_id) for payment_id, initiator in attempts if initiator == BY_OPERATOR}
+
+
+def _find_obstacle(
+    run: PayoutRun, owed_minor: Mapping[str, int], payout: Payout, payee: Payee, started_runs: Container[str]
+) -> LeftOut:
+    if reason := find_obstacle(run, payout, payee, started_runs):
+        return reason
+    if run.window and payout.amount_minor > owed_minor.get(payout.account, 0):
+        return LeftOut.OWED_LESS
+    return LeftOut.NONE
+
+
 def _require_records(state: GatewayState) -> None:
     if state.may_lack_records:
         raise Unavailable("the gateway's records may be incomplete", retry_after_s=RETRY_AFTER_S)
 
 
-async def _advance(
-    run: PayoutRun, payout_ids: Sequence[str], owed_minor: Mapping[str, int], state: GatewayState
-) -> list[Payout]:
+async def _advance(payout_ids: Sequence[str], judge: _FindObstacle, state: GatewayState) -> list[Payout]:
     """Record what has become of some planned payouts, in one commit. Return those whose withdrawal is due."""
     _require_records(state)
     store, coordinator = state.store, state.coordinator
@@ -91,8 +141,7 @@ async def _advance(
     series = {payout.id: Series.of_payout(payout.id) for payout in planned}
     await load_series(store, series.values())
     # An interrupted call or a recovery can leave an attempt that may still commit, so it must not be left out.
-    attempts = *coordinator.in_flight, *coordinator.contradicted
-    undecided = {payout_id_of(payment_id) for payment_id, initiator in attempts if initiator == BY_OPERATOR}
+    undecided = _payouts_among([*coordinator.in_flight, *coordinator.contradicted])
     payees, started_runs = await load_payees(store, planned), await load_started_runs(store)
     due, changed, destinations = [], [], []
     for payout in planned:
@@ -105,10 +154,8 @@ async def _advance(
             due.append(payout)
         elif outcome and is_final_decline(outcome, 0):
             changed.append(replace(payout, left_out=LeftOut.DECLINED))
-        elif reason := find_obstacle(run, payout, payee, started_runs):
+        elif reason := judge(payout, payee, started_runs):
             changed.append(replace(payout, left_out=reason))
-        elif run.window and payout.amount_minor > owed_minor.get(payout.account, 0):
-            changed.append(replace(payout, left_out=LeftOut.OWED_LESS))
         elif payout.replaces:
             changed += _take_over(payout, next(other for other in payee.payouts if other.id == payout.replaces))
         else:
@@ -144,6 +191,7 @@ async def _seal(engine: PaymentEngine, run: PayoutRun) -> None:
         run = replace(run, file_digest=digest_file(await asyncio.to_thread(write_file, run, payouts)))
 
     async def save(state: GatewayState) -> None:
+        _require_records(state)
         position = await state.store.tables.position()
         sealed = replace(run, sealed_timeline=position.timeline, sealed_serial=position.serial + 1)
         await state.store.commit(save_payouts(runs=[sealed]))

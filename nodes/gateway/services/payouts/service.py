@@ -17,8 +17,8 @@ from nodes.gateway.services.payouts.destinations import SET_PAYOUT_DESTINATION, 
 from nodes.gateway.services.payouts.downloads import Downloads
 from nodes.gateway.services.payouts.resolution_action import RESOLVE_PAYOUTS
 from nodes.gateway.services.payouts.resolutions import Resolver
-from nodes.gateway.services.payouts.run_action import START_PAYOUT_RUN
-from nodes.gateway.services.payouts.runs import start_run
+from nodes.gateway.services.payouts.run_action import ABANDON_PAYOUT_RUN, START_PAYOUT_RUN
+from nodes.gateway.services.payouts.runs import abandon_run, start_run
 from nodes.gateway.services.proposals.action import runs
 from nodes.rpc.context import Context, current_caller, peer_host
 
@@ -104,6 +104,19 @@ class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
         await start_run(self._engine, self._funder, request.run_id, actor)
         self._note_change()
         return pb.StartPayoutRunResponse(
+            run=await self._engine.read(partial(records.describe_run, request.run_id))
+        )
+
+    @runs(ABANDON_PAYOUT_RUN)
+    async def AbandonPayoutRun(
+        self, request: pb.AbandonPayoutRunRequest, context: Context
+    ) -> pb.AbandonPayoutRunResponse:
+        """Seal a started run with only the payouts that have been withdrawn."""
+        actor = parse_actor(actor_of(current_caller(), request.actor))
+        self._audit.record(current_caller(), "abandon_payout_run", run=request.run_id, actor=actor)
+        await abandon_run(self._engine, request.run_id)
+        self._note_change()
+        return pb.AbandonPayoutRunResponse(
             run=await self._engine.read(partial(records.describe_run, request.run_id))
         )
 

@@ -272,25 +272,35 @@ async def start_run(
     return await _answer(request, _start(console, session, run_id))
 
 
+@router.post("/payouts/{run_id}/abandon", dependencies=[requires_role_for("PayoutService/AbandonPayoutRun")])
+async def abandon_run(
+    request: Request, console: CurrentConsole, session: CurrentSession, run_id: _RunId
+) -> Response:
+    """Seal an interrupted run with what it has withdrawn, or propose to. It is safe to repeat."""
+
+    async def abandon() -> Response:
+        order = pb.AbandonPayoutRunRequest(run_id=run_id)
+        await session.call(console, lambda gateway: gateway.payouts.AbandonPayoutRun, order, deadlines.slow_call_s)
+        return load_page(f"/payouts/{run_id}")
+
+    return await _answer(request, abandon())
+
+
 @router.post("/payouts/{run_id}/file", dependencies=[requires_role_for("PayoutService/DownloadPayoutFile")])
 async def download_file(
     request: Request,
     console: CurrentConsole,
     session: CurrentSession,
     run_id: _RunId,
-    known_downloads: Annotated[int, Form()] = 0,
+    known_downloads: Annotated[int, Form(ge=0, lt=2**32)] = 0,
     dialect: Annotated[Dialect, Form()] = "standard",
 ) -> Response:
     """Download the file for the real bank, which is the spreadsheet if the run has no pain.001 file.
 
-    A browser does not reload a page after a download. If the run has more downloads than the form's page has
-    shown, or if the bank has executed the file, the operator therefore gets the page with its warning instead.
+    A browser does not reload a page after a download, so the form says how many downloads the operator has seen.
     """
-    run = await _get_run(console, session, run_id)
-    if len(run.downloads) != known_downloads or (run.is_executed and run.pain_version):
-        return await _render_run(request, console, session, run_id, 409)
     try:
-        order = pb.DownloadPayoutFileRequest(run_id=run_id)
+        order = pb.DownloadPayoutFileRequest(run_id=run_id, known_downloads=known_downloads)
         file = await session.call(
             console, lambda gateway: gateway.payouts.DownloadPayoutFile, order, deadlines.slow_call_s
         )

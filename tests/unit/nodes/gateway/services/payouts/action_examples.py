@@ -34,7 +34,15 @@ async def add_plans(desk, monkeypatch):
     return {}
 
 
+async def add_started_runs(desk, _):
+    runs = [PayoutRun(key * 24, "HDFC", 0, "INR", 1, "eve", payout_count=1, started_at_us=2) for key in "12"]
+    changes = save_payouts([Payout(run.id, run.id, "bob", "HDFC", 5, 1) for run in runs], runs)
+    await desk.gateway.engine.query(lambda state: state.store.commit(changes))
+    return {}
+
+
 EXAMPLES = {
+    "AbandonPayoutRun": Example({"run_id": "1" * 24}, {"run_id": "2" * 24}, prepare=add_started_runs),
     "StartPayoutRun": Example({"run_id": "1" * 24}, {"run_id": "2" * 24}, prepare=add_plans),
     "ResolvePayouts": Example(
         {"payout_ids": ["01"], "resolution": "PAYOUT_RESOLUTION_PAID_BY_HAND", "reason": "why"},

@@ -36,9 +36,9 @@ class Desk:
         changes = with_serial(save_payouts(payouts, [replace(SEALED, **run_fields)]), *position)
         await self.engine.query(lambda state: state.store.commit(changes))
 
-    async def download(self, actor="dave", run_id=RUN.id):
+    async def download(self, actor="dave", run_id=RUN.id, **fields):
         set_caller(OPERATOR)
-        return await self.downloads.download(pb.DownloadPayoutFileRequest(run_id=run_id, actor=actor))
+        return await self.downloads.download(pb.DownloadPayoutFileRequest(run_id=run_id, actor=actor, **fields))
 
     async def ship(self, timeline, serial):
         await self.downloads.record_shipment(pb.RecordShipmentRequest(timeline=timeline, serial=serial))
@@ -158,3 +158,21 @@ async def test_a_run_is_executed_once_a_statement_shows_any_of_it(desk, marks, r
     await desk.engine.query(lambda state: state.store.commit(save_bank_transfers([entry])))
     [run] = (await records.list_runs(desk.engine, pb.ListPayoutRunsRequest())).runs
     assert run.is_executed == is_executed
+    if is_executed:
+        assert await desk.refuses(FailedPrecondition, "FILE_EXECUTED")
+    else:
+        assert (await desk.download()).content == CONTENT
+
+
+async def test_a_run_without_a_file_is_refused_too_once_it_is_executed(desk):
+    await desk.save(replace(ALICE, sent_date="2027-01-02"), pain_version="")
+    assert await desk.refuses(FailedPrecondition, "FILE_EXECUTED")
+
+
+async def test_of_two_operators_who_know_of_no_download_only_one_gets_the_file(desk):
+    calls = (desk.download(actor, known_downloads=0) for actor in ("dave", "erin"))
+    results = await asyncio.gather(*calls, return_exceptions=True)
+    assert [result.reason for result in results if isinstance(result, FailedPrecondition)] == [
+        "ALREADY_DOWNLOADED"
+    ]
+    assert (await desk.download(known_downloads=1)).content == CONTENT

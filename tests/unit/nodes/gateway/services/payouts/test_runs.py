@@ -26,13 +26,15 @@ from nodes.core.closed_loop.payouts import (
     new_payout_id,
 )
 from nodes.core.closed_loop.real_account import RealAccount
-from nodes.core.models import BY_GATEWAY, Kind
+from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Kind
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payments.history import list_payments
 from nodes.gateway.services.payments.payout_labels import label_payouts
 from nodes.gateway.services.payouts import runs
 from nodes.gateway.services.payouts.pain import digest_file, write_file
+from nodes.gateway.services.proposals.service import AwaitingApproval
+from nodes.gateway.services.proposals.store import LIFETIME_S
 from nodes.rpc.errors import FailedPrecondition, NotFound, Unavailable
 from nodes.storage.gateway_tables import save_bank_transfers, save_payouts
 from tests.support.gateway.bank_statements import IBAN, give_iban
@@ -292,16 +294,106 @@ async def test_two_concurrent_runs_answer_each_request_once(office):
     assert (office.bank.gains(), {*(await office.outcomes(run_ids[1])).values()}) == ([0, 0], {"REQUEST_ENDED"})
 
 
-async def test_one_operator_finishes_a_run_whose_bank_was_down_but_cannot_start_one(desk, office):
+@pytest.fixture
+async def interrupted(desk, office, monkeypatch):
+    """Return a proposal whose run has withdrawn one of two payouts when its bank went down."""
+    order_payouts = Funder.order_payouts
+
+    async def order_and_disconnect(*arguments):
+        decisions = await order_payouts(*arguments)
+        office.engine.coordinator.connected["HDFC"] = False
+        return decisions
+
     await office.ask("alice", "bob")
-    proposal = await desk.propose("StartPayoutRun", run_id=(run_id := await office.plan()))
-    office.engine.coordinator.connected["HDFC"] = False
-    assert (await office.accept(proposal)).can_finish
-    assert {*(await office.outcomes(run_id)).values()} == {"PLANNED"}
+    proposal = await desk.propose("StartPayoutRun", run_id=await office.plan())
+    with monkeypatch.context() as patch:
+        patch.setattr(runs, "PAGE", 1)
+        patch.setattr(Funder, "order_payouts", order_and_disconnect)
+        assert (await office.accept(proposal)).can_finish
+    return proposal
+
+
+async def assert_half_paid(office, run_id):
+    assert sorted((await office.outcomes(run_id)).values()) == ["ABANDONED", "OPEN"]
+    assert (await office.read("load_run", run_id)).sealed_at_us
     office.engine.coordinator.connected["HDFC"] = True
-    await desk.call(desk.olga, "RejectProposal", id=proposal.id)
-    run = (await desk.call(desk.dave, "StartPayoutRun", run_id=run_id)).run
-    assert (run.state, office.bank.gains()) == (pb.PAYOUT_RUN_STATE_SEALED, BOTH_PAID)
+    await office.desk.call(office.desk.dave, "StartPayoutRun", run_id=run_id)
+    assert sorted(office.bank.gains()) == [-OPENING_MINOR, 0]
+    await office.start(await office.plan())
+    assert office.bank.gains() == BOTH_PAID
+
+
+async def test_abandoning_the_rest_seals_the_run_and_leaves_the_others_to_the_next_one(desk, office, interrupted):
+    assert not (await desk.call(desk.olga, "RejectProposal", id=interrupted.id)).proposal.can_finish
+    await assert_half_paid(office, interrupted.payout_run_id)
+
+
+async def test_the_proposer_cannot_finish_an_interrupted_run_alone(desk, office, interrupted):
+    office.engine.coordinator.connected["HDFC"] = True
+    await desk.propose("StartPayoutRun", run_id=interrupted.payout_run_id)
+    assert sorted(office.bank.gains()) == [-OPENING_MINOR, 0]
+
+
+async def propose_as_olga_and_accept(desk, method, run_id):
+    with pytest.raises(AwaitingApproval) as raised:
+        await desk.call(desk.olga, method, run_id=run_id)
+    await desk.call(desk.dave, "AcceptProposal", id=raised.value.details[0].id)
+    await asyncio.gather(*desk.proposals._runs)
+
+
+async def test_any_operator_can_propose_to_finish_a_run_whose_proposal_has_expired(desk, office, interrupted):
+    desk.clock.now_s += 2 * LIFETIME_S
+    assert not (await office.get(interrupted)).can_finish
+    office.engine.coordinator.connected["HDFC"] = True
+    await propose_as_olga_and_accept(desk, "StartPayoutRun", interrupted.payout_run_id)
+    assert (await office.read("load_run", interrupted.payout_run_id)).sealed_at_us
+    assert office.bank.gains() == BOTH_PAID
+
+
+async def test_any_operator_can_propose_to_abandon_a_run_which_ends_its_other_proposals(desk, office, interrupted):
+    await propose_as_olga_and_accept(desk, "AbandonPayoutRun", interrupted.payout_run_id)
+    assert not (await office.get(interrupted)).can_finish
+    await assert_half_paid(office, interrupted.payout_run_id)
+
+
+async def test_abandoning_waits_for_a_withdrawal_in_flight_and_keeps_its_payout(desk, office):
+    await office.ask("bob")
+    run_id, office.bank.is_silent = await office.plan(), True
+    task = await desk.begin(office.start(run_id))
+    task.cancel()
+    await asyncio.wait([task])
+    abandoning = asyncio.create_task(desk.call(OPERATOR, "AbandonPayoutRun", run_id=run_id, actor="root"))
+    for _ in range(20):
+        await settle(office.engine)
+    assert not abandoning.done()
+    office.bank.respond()
+    assert (await abandoning).run.state == pb.PAYOUT_RUN_STATE_SEALED
+    assert (await office.outcomes(run_id), office.bank.gains()) == ({"bob": "OPEN"}, [0, -OPENING_MINOR])
+
+
+async def test_a_run_is_not_sealed_while_a_bank_contradicts_one_of_its_withdrawals(desk, office, interrupted):
+    [left] = [it for it in await office.read("of_run", interrupted.payout_run_id) if not it.withdrawal_id]
+    office.engine.coordinator.contradicted[first_payment_id(left.id), BY_OPERATOR] = "HDFC"
+    with pytest.raises(Unavailable):
+        await desk.call(desk.olga, "RejectProposal", id=interrupted.id)
+    assert sorted((await office.outcomes(left.run_id)).values()) == ["OPEN", "PLANNED"]
+
+
+async def test_neither_a_plan_nor_a_finished_run_can_be_abandoned(desk, office):
+    await office.ask("bob")
+    abandon = partial(
+        desk.call, OPERATOR, "AbandonPayoutRun", run_id=(run_id := await office.plan()), actor="root"
+    )
+    assert await refusal(abandon()) == "FAILED_PRECONDITION"
+    await office.start(run_id)
+    assert await refusal(abandon()) == "FAILED_PRECONDITION"
+
+
+async def test_a_proposal_is_cancelled_once_a_later_run_has_voided_its_plan(desk, office):
+    await office.ask("bob")
+    proposal = await desk.propose("StartPayoutRun", run_id=await office.plan())
+    await office.start(await office.plan())
+    assert (await office.accept(proposal)).state == proposal_pb2.PROPOSAL_STATE_CANCELLED
 
 
 async def test_an_old_or_incomplete_plan_cannot_be_started(office):
@@ -320,9 +412,10 @@ async def test_two_windows_and_a_batch_of_an_earlier_release_pay_the_same_taking
     row = payout_row(1, "alice@HDFC", OPENING_MINOR, 1)._asdict()
     batch = {"kind": Kind.WITHDRAWAL, "key": "payout-window-1", "rows": [row]}
     calls = *map(office.start, run_ids), desk.call(OPERATOR, "RunBatch", batch=batch, actor="root")
-    *_, refused = await asyncio.gather(*calls, return_exceptions=True)
-    assert [await office.outcomes(run_id) for run_id in run_ids] == [{"alice": "OPEN"}, {"alice": "OWED_LESS"}]
-    assert (type(refused), office.bank.gains()[0]) == (FailedPrecondition, 4 * OPENING_MINOR)
+    *_, batch_result = await asyncio.gather(*calls, return_exceptions=True)
+    outcomes = [(await office.outcomes(run_id))["alice"] for run_id in run_ids]
+    outcomes.append("OWED_LESS" if isinstance(batch_result, FailedPrecondition) else "OPEN")
+    assert (sorted(outcomes), office.bank.gains()[0]) == (["OPEN", "OWED_LESS", "OWED_LESS"], 4 * OPENING_MINOR)
 
 
 @pytest.mark.parametrize("is_batch", [False, True], ids=["a run", "a batch of release 3.1"])
