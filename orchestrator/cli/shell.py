@@ -44,13 +44,14 @@ if TYPE_CHECKING:
     "--keep-going",
     is_flag=True,
     help="Run each line of a script as soon as it is read, and continue even if a line fails. By default, the"
-    " shell checks the whole script first, and stops at the first failure.",
+    " shell checks the whole script first, and stops at the first failure. With this option, every"
+    " transaction that is read from standard input needs an idempotency key.",
 )
 @click.option(
     "--force",
     is_flag=True,
-    help="Make every payment in the script, even if an earlier, unfinished run of the script has already made it."
-    " Payments that have an idempotency key (`id KEY`) are still made only once.",
+    help="Make a payment without an idempotency key even if it looks like a repeat of an earlier payment. Payments"
+    " that have a key (`id KEY`) are still made only once.",
 )
 @click.option(
     "--wait",
@@ -94,22 +95,18 @@ def shell(
     While the gateway is unavailable, the shell queues payments in a local outbox, and sends them when the gateway
     is available again.
 
-    In a script, give every payment an idempotency key by adding `id KEY` to the `pay` command. The payment is then
-    made only once, however often the script runs. The shell checks a script for mistakes before it runs the first
-    line. If a script stops early and you run it again, payments that were already made are not repeated.
+    In a script, give every transaction an idempotency key by adding `id KEY` to its line. The transaction is then
+    made only once, however often the script runs. The shell checks a script before it runs the first line, and
+    refuses a script with several transactions unless each of them has a key.
 
     A non-interactive shell exits with 0 if every line succeeded. Otherwise, the exit code describes the first line
     that failed, according to that line's state when the shell exits:
 
     \b
       1  The line could not be executed.
-      2  The line is not a valid command.
+      2  The line is not a valid command, or lacks an idempotency key.
       3  The payment, or at least one payment in a file, was declined.
       4  The payment is queued, and the next shell will send it. Do not pay again.
-      5  All lines are done, but an earlier, unfinished run had already paid some
-         of them. They were not paid again.
-      6  The line repeats a payment from an earlier run. That payment was
-         declined, but its outcome had not been shown.
       7  The outcome is unknown. Repeat a refund, authorize, capture, void or
          charge command with the same idempotency key. Repeat an approve or
          pay-file command unchanged.
@@ -167,10 +164,12 @@ def shell(
                 repl.run_repl(interpreter, session, folder.shell_history, list(config.banks))
                 return
             script: Iterable[str] = lines or _read_stdin()
-            may_run = keep_going
-            if not keep_going and interpreter.exit_code == OK:
+            may_run = keep_going or interpreter.exit_code == OK
+            if keep_going and not lines:
+                interpreter.require_keys()
+            elif may_run:
                 script = list(script)
-                may_run = interpreter.check_script(script)
+                may_run = interpreter.check_script(script, keep_going=keep_going)
             if may_run:
                 interpreter.run_lines(script, keep_going=keep_going)
                 interpreter.send_pending()

@@ -12,10 +12,6 @@ DECLINED = 3
 """Non-interactive `cluster shell`: a payment was declined. The sender of alerts: a delivery has failed."""
 QUEUED = 4
 """Non-interactive `cluster shell`: a payment is waiting in the outbox."""
-ALREADY_PAID = 5
-"""Non-interactive `cluster shell`: a line was skipped, because an earlier, unfinished run had already paid it."""
-ALREADY_FAILED = 6
-"""Non-interactive `cluster shell`: a line repeated a payment of an earlier, unfinished run, which had failed."""
 OUTCOME_UNKNOWN = 7
 """A request was sent, but its outcome is unknown.
 

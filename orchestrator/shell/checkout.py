@@ -77,7 +77,10 @@ def approve(
         if error.may_have_moved:
             raise ApprovalUnknown(f"{error.message}. {_UNKNOWN}") from error
         raise CommandError(error.message) from error
-    return render_transaction(result), OK if result.outcome == "committed" else DECLINED
+    output = render_transaction(result)
+    return Output(
+        output.lines, output.fields | {"is_repeat": False}
+    ), OK if result.outcome == "committed" else DECLINED
 
 
 def _is_confirmed(asked: Checkout, command: parser.Approve, prompt: Callable[[str], str] | None) -> bool:

@@ -119,7 +119,7 @@ def test_the_shell_takes_a_subscription_from_its_request_to_its_revocation(clust
         "shop",
         charge,
         charge,
-        f"capture {approved['payment']['payment_id']} of bob",
+        f"capture {approved['payment']['payment_id']} of bob id club-2",
         "request ls paid",
         "request show club",
     )

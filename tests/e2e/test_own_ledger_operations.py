@@ -120,12 +120,14 @@ def correct(cluster):
 
 @pytest.mark.ci
 def test_a_restored_ledger_stops_the_node_until_an_operator_corrects_it(cluster):
-    cluster.shell("alice", "pay bob@ICICI 100 from HDFC", "authorize bob@ICICI 20 from HDFC")
+    cluster.shell("alice", "pay bob@ICICI 100 from HDFC")
+    cluster.shell("alice", "authorize bob@ICICI 20 from HDFC")
     wait_until(
         lambda: changes(cluster) == {"alice": -12_000, "@clearing": 10_000, "@suspense": 2_000}, "transfers"
     )
     sql(cluster, BACK_UP)
-    cluster.shell("bob", "pay alice@ICICI 50 from HDFC", "authorize alice@ICICI 3 from HDFC")
+    cluster.shell("bob", "pay alice@ICICI 50 from HDFC")
+    cluster.shell("bob", "authorize alice@ICICI 3 from HDFC")
     wait_for_outbox(
         cluster.folder
     )  # A transfer in flight could deadlock with the restore, or be applied after it.
@@ -156,7 +158,8 @@ def test_a_restored_ledger_stops_the_node_until_an_operator_corrects_it(cluster)
 
 
 def test_a_restored_cluster_does_not_vote_until_the_later_payments_are_undone_in_the_ledger(cluster):
-    cluster.shell("alice", "pay bob@ICICI 100 from HDFC", "authorize bob@ICICI 20 from HDFC")
+    cluster.shell("alice", "pay bob@ICICI 100 from HDFC")
+    cluster.shell("alice", "authorize bob@ICICI 20 from HDFC")
     cluster.run("backup", "backup")
     assert pay(cluster, "alice@HDFC", "bob@ICICI", "30") == "committed"
     assert pay(cluster, "alice@ICICI", "bob@HDFC", "50") == "committed"
@@ -175,7 +178,8 @@ def test_a_restored_cluster_does_not_vote_until_the_later_payments_are_undone_in
 
 @pytest.mark.parametrize("lost", [["HDFC"], ["HDFC", "ICICI", "gateway"]], ids=["without a backup", "all nodes"])
 def test_after_a_recovery_the_ledger_receives_only_what_it_lacks_and_the_hold_is_reversed(cluster, lost):
-    cluster.shell("alice", "pay bob@ICICI 60 from HDFC", "authorize bob@ICICI 20 from HDFC")
+    cluster.shell("alice", "pay bob@ICICI 60 from HDFC")
+    cluster.shell("alice", "authorize bob@ICICI 20 from HDFC")
     if "gateway" in lost:
         cluster.run("backup")
     with cluster.client("alice") as alice:

@@ -25,7 +25,9 @@ def use_server(cluster, server):
 
 
 def pay(cluster, *amounts):
-    cluster.shell("alice", *(f"pay bob@HDFC {amount} from ICICI memo order-{amount}" for amount in amounts))
+    cluster.shell(
+        "alice", *(f"pay bob@HDFC {amount} from ICICI memo order-{amount} id {amount}" for amount in amounts)
+    )
 
 
 def observe(cluster):

@@ -26,7 +26,7 @@ def pay(amount):
 def test_the_gateway_is_recovered_from_an_old_copy_and_an_operator_resolves_the_unknown_payment(cluster):
     cluster.shell("alice", pay(10))
     backup = run_json(cluster, "backup")["backup"]
-    cluster.shell("alice", pay(20), pay(30), pay(100_000), expect=3)
+    cluster.shell("alice", *(f"{pay(amount)} id {amount}" for amount in (20, 30, 100_000)), expect=3)
     cluster.run("down")
     shutil.copy(f"{backup}/state/gateway.db", cluster.folder / "state")
     refused = cluster.run("up", "--wait", "10m", expect=None)  # Waiting cannot help, so it returns early.

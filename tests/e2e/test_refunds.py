@@ -18,7 +18,12 @@ def test_a_payers_key_finds_nothing_for_the_payee_and_a_repeated_refund_returns_
         cluster.shell(user, "pay bob@HDFC 10 from ICICI id shared")
     of_alice, of_charlie = (transaction_id_from_key("shared", user) for user in ("alice", "charlie"))
     refund, shared_uuid = f"refund {of_charlie} id back", payment_id_from_key("shared")
-    lines = f"refund {of_alice} id again", f"refund {of_alice}", f"refund {shared_uuid}", "refund shared of alice"
+    lines = (
+        f"refund {of_alice} id again",
+        f"refund {of_alice} id a",
+        f"refund {shared_uuid} id b",
+        "refund shared of alice id c",
+    )
     code, (first, again, other, nothing_left, by_uuid, unknown, conflict, original) = run_lines(
         cluster, "bob", refund, refund, *lines, f"refund {of_charlie} 1 id back", "payment back"
     )
@@ -33,7 +38,11 @@ def test_a_payers_key_finds_nothing_for_the_payee_and_a_repeated_refund_returns_
 
 
 def test_the_payer_cannot_void_an_authorization_and_gets_it_back_when_it_expires(cluster):
-    lines = "authorize bob@HDFC 7 from SBI id long", "authorize bob@HDFC 5 from SBI for 1s id short", "void long"
+    lines = (
+        "authorize bob@HDFC 7 from SBI id long",
+        "authorize bob@HDFC 5 from SBI for 1s id short",
+        "void long id v",
+    )
     code, (*_, void) = run_lines(cluster, "alice", *lines)
     assert (code, void["error"]) == (1, "only the payee of a transaction may void it")
     wait_until(lambda: "(₹7.00 reserved)" in cluster.shell("alice", "balance SBI"), "one has expired")

@@ -26,11 +26,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 
 def test_the_numbered_menu_works_in_a_pipe(cluster):
-    lines = "1\nalice\n3\nHDFC\n2\nbob@HDFC\n5\nICICI\nmenu\n2\nICICI\nbob\nHDFC\n6\n4\n5\n"
+    lines = "1\nalice\n3\nHDFC\n2\nbob@HDFC\n5\nICICI\nmenu\n4\n5\n"
     done = cluster.run("shell", stdin=lines, password="alice123")
     assert "alice@HDFC" in done.stdout
     assert "Paid ₹5.00 to bob@HDFC" in done.stdout
-    assert "Paid ₹6.00 to bob@HDFC from alice@ICICI" in done.stdout
+    other_order = cluster.run("shell", stdin="1\nalice\n2\nICICI\nbob\nHDFC\n6\n", password="alice123")
+    assert "Paid ₹6.00 to bob@HDFC from alice@ICICI" in other_order.stdout
     assert "Logged out alice." in done.stdout
 
 
@@ -50,7 +51,7 @@ INVALID_LINES = {
 
 
 def test_each_failed_line_has_one_message_and_the_first_sets_the_exit_code(cluster):
-    lines = "\n".join(INVALID_LINES)
+    lines = "\n".join(f"{line} id {key}" if line[:4] == "pay " else line for key, line in enumerate(INVALID_LINES))
     done = cluster.run("shell", "-u", "alice", "--keep-going", stdin=lines, password="alice123", expect=2)
     shown, messages = done.stdout + done.stderr, list(INVALID_LINES.values())
     assert {message: shown.count(message) for message in messages} == Counter(messages)
@@ -172,7 +173,8 @@ def test_a_script_that_is_killed_and_run_again_pays_once(cluster, number):
         if number is signal.SIGTERM:
             assert shell.returncode == 143
             assert f"{transaction_id} (sent, outcome unknown)" in shell.stderr.read()
-    output = cluster.shell("alice", line, "history", expect=5)
+    refusal = cluster.run("shell", "-u", "alice", "-e", line, password="alice123", expect=1).stderr
+    output = cluster.shell("alice", f"{line} {refusal.split('`')[1]}", "history")
     assert (output.count(transaction_id) > 1, output.count(number.name)) == (True, 1)
 
 
@@ -247,12 +249,13 @@ def test_csv_is_alone_on_stdout(cluster):
     ]
 
 
-def test_a_piped_script_that_is_corrected_twice_pays_its_first_line_once(cluster):
-    def run(second, *options, expect):
-        script = f"pay bob@HDFC 11 from ICICI memo corrected\n{second}\nhistory\n"
+def test_a_piped_script_needs_ids_and_then_pays_its_first_line_once_however_often_it_is_corrected(cluster):
+    def run(first, second, *options, expect):
+        script = f"pay bob@HDFC 11 from ICICI memo corrected {first}\n{second}\nhistory\n"
         return cluster.run("shell", "-u", "alice", *options, stdin=script, password="alice123", expect=expect)
 
-    assert "Paid" not in run("pya bob@HDFC 1 from ICICI", expect=2).stdout
-    run("pay bbo@HDFC 1 from ICICI", expect=3)
-    assert run("", expect=5).stdout.count("corrected") == 1
-    assert run("", "--force", expect=0).stdout.count("corrected") == 2
+    for options in (), ("--keep-going",), ("--force",):
+        assert "Paid" not in run("", "pay bob@HDFC 1 from ICICI", *options, expect=2).stdout
+    assert "Paid" not in run("id c-1", "pya bob@HDFC 1 from ICICI id c-2", expect=2).stdout
+    run("id c-1", "pay bbo@HDFC 1 from ICICI id c-2", expect=3)
+    assert run("id c-1", "", expect=0).stdout.count("corrected") == 1

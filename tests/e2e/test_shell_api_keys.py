@@ -89,10 +89,10 @@ def test_each_command_that_a_key_does_not_allow_gets_one_sentence_and_queues_not
     (tmp_path / "a.csv").write_text("payer,payee,amount\nalice@ICICI,bob@HDFC,3\n")
     refusals = {
         **dict.fromkeys(["balance", "history", "statement", "watch", "payment x"], "scope read;"),
-        "pay bob@HDFC 1 from ICICI": "scope pay;",
-        "authorize bob@HDFC 1 from ICICI": "scope pay;",
+        "pay bob@HDFC 1 from ICICI id p": "scope pay;",
+        "authorize bob@HDFC 1 from ICICI id q": "scope pay;",
         f"pay-file {tmp_path / 'a.csv'} id a": "scope pay;",
-        "refund x": "scope refunds;",
+        "refund x id r": "scope refunds;",
         "request ls": "scope read or requests;",
         "mandate ls": "scope read or charge;",
         f"approve http://localhost/pay/{'a' * 43} from ICICI accept 1": "open the link in a browser",
@@ -122,7 +122,7 @@ def test_payments_queued_under_a_password_and_a_key_are_paid_once_under_another_
         cluster.run("chaos", "kill", "gateway")
     cluster.run("down")
 
-    lines = "pay bob@HDFC 2 from ICICI", "pay bob@HDFC 4 from ICICI"
+    lines = "pay bob@HDFC 2 from ICICI id two", "pay bob@HDFC 4 from ICICI id four"
     shown = shell(cluster, first.secret, *lines, options=["--keep-going", "--wait=100ms"], expect=4)
     assert "Working offline" in shown
     cluster.run("up")

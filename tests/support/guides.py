@@ -6,6 +6,7 @@ import re
 import shlex
 import subprocess
 import sys
+from uuid import uuid4
 
 from tenacity import Retrying, wait_fixed
 
@@ -126,7 +127,10 @@ class Reader:
         block = re.sub(r"(?m)^(Password for \w+:|\S+ belongs to a |.* \[y/N\] ).*\n", "", block)
         prompt = re.compile(r"^(?:\w+>|(?:User|Your bank|Recipient|Amount)\b[^:\n]*:) (.*\n)", re.MULTILINE)
         typed, user = "".join(prompt.findall(block)), re.search(r"(?:login|User:) (\w+)", block)[1]
-        output = self.run("./cluster", "shell", "--keep-going", expect=None, stdin=typed, password=f"{user}123")
+        # Unlike a person, a script must give its payments idempotency keys.
+        typed = re.sub(r"(?m)^pay (?!.* id ).*", lambda line: f"{line[0]} id {uuid4()}", typed)
+        lines = [f"--execute={line}" for line in typed.splitlines()]
+        output = self.run("./cluster", "shell", "--keep-going", *lines, expect=None, password=f"{user}123")
         assert_shows(prompt.sub("", block), output)
 
     def python(self, block):

@@ -173,5 +173,7 @@ class RunningCluster:
 def run_lines(cluster, user, *lines):
     """Return the exit code, and the JSON result of each line."""
     options = "-u", user, "-o", "json", "--keep-going"
-    done = cluster.run("shell", *options, stdin="\n".join(lines), password=f"{user}123", expect=None)
+    done = cluster.run(
+        "shell", *options, *(f"--execute={line}" for line in lines), password=f"{user}123", expect=None
+    )
     return done.returncode, [json.loads(line) for line in done.stdout.splitlines()[1:]]

@@ -1,16 +1,14 @@
-"""A script that runs again pays nothing twice: always with `id`, and without it after a run that ended early."""
+"""A script that runs again pays nothing twice, and the shell never takes a new line for an earlier one."""
 
-import json
 import time
 from contextlib import suppress
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import click
 import pytest
 
 from interbank import InvalidArgument, Outbox, OutcomeUnknown
-from orchestrator.shell import commands, unfinished
+from orchestrator.shell import commands
 from orchestrator.shell.commands import Interpreter
 from orchestrator.shell.session import Passwords, ShellSession
 from tests.support.fake_gateway import FakeGateway
@@ -47,7 +45,7 @@ class Machine:
         )
         try:
             shell.run_line("login alice")
-            if keep_going or shell.check_script(lines):
+            if prompt or shell.check_script(lines, keep_going=keep_going):
                 shell.run_lines(script or lines, keep_going=keep_going)
                 session.finish()
         finally:
@@ -122,27 +120,60 @@ def test_a_cancelled_payment_keeps_its_key_and_holds_back_no_other(machine):
     assert (machine.run(PAY), machine.paid) == (0, [77])
 
 
+@pytest.mark.parametrize(
+    "other",
+    [
+        OTHER,
+        "refund a 5",
+        "capture a",
+        "void a",
+        "charge a 5",
+        "authorize bob@HDFC 5 from ICICI",
+        f"{OTHER} --force",
+    ],
+)
+@pytest.mark.parametrize("keep_going", [False, True])
+def test_a_script_with_several_transactions_pays_nothing_unless_each_has_an_id(machine, capsys, other, keep_going):
+    for lines in (f"{PAY} id a", "balance", other), (other, "balance", f"{PAY} id a"):
+        assert (machine.run(*lines, keep_going=keep_going, is_forced=True), machine.gateway.sent) == (2, [])
+        assert f"line {lines.index(other) + 1}: " in capsys.readouterr().err
+
+
+def test_a_payment_from_the_menu_and_a_file_count_as_transactions(machine):
+    assert machine.run(f"{PAY} id a", "2", "bob@HDFC", "9", "ICICI", "rent") == 2
+    assert (machine.run(PAY, f"pay-file {__file__} id b"), machine.paid) == (2, [])
+
+
+def test_a_different_script_pays_a_line_that_equals_one_of_a_script_that_stopped(machine):
+    assert machine.run(f"{PAY} id a", f"{TOO_MUCH} id b") == 3
+    assert machine.run(PAY, "payment unknown") == 1
+    assert (machine.run(f"{PAY} id c", f"{OTHER} id d"), machine.run(PAY)) == (0, 0)
+    assert machine.paid == [77, 77, 77, 1, 77]
+
+
 @pytest.mark.parametrize("stop", [Machine.leave_queued, Machine.lose_output, Machine.interrupt])
-@pytest.mark.parametrize("meanwhile", [None, "balance", "outbox send", "history", "pay bob@HDFC 99999 from HDFC"])
-@pytest.mark.slow
-def test_an_outcome_that_was_never_shown_is_reported_instead_of_paying(machine, stop, meanwhile):
+@pytest.mark.parametrize("meanwhile", ["balance", "outbox send", "history"])
+def test_a_line_that_may_repeat_an_unseen_payment_is_refused_with_its_id(machine, capsys, stop, meanwhile):
     stop(machine, PAY)
-    if meanwhile:
-        machine.run(meanwhile)
-    assert (machine.run(PAY), machine.paid) == (5, [77])
+    machine.run(meanwhile)
+    assert (machine.run(PAY), machine.paid) == (1, [77])
+    advice = f"id {machine.gateway.sent[-1]}"
+    assert f"`{advice}`" in capsys.readouterr().err
+    assert (machine.run(f"{PAY} {advice}"), machine.paid) == (0, [77])
+    assert (machine.run(PAY), machine.paid) == (0, [77, 77])
 
 
 @pytest.mark.parametrize(
     ("line", "code", "paid"),
     [
-        ("PAY Bob@hdfc ₹77.00 from icici memo ''", 5, [77]),
+        ("PAY Bob@hdfc ₹77.00 from icici memo ''", 1, [77]),
         (f"{PAY} --force", 0, [77, 77]),
         (f"{PAY} memo other", 0, [77, 77]),
-        (f"{PAY} id other", 1, [77]),
+        (f"{PAY} id other", 0, [77, 77]),
         ("pay bob@HDFC 77 from HDFC", 0, [77, 77]),
     ],
 )
-def test_a_repeat_is_the_same_payment_in_any_spelling(machine, line, code, paid):
+def test_a_possible_repeat_is_the_same_payment_in_any_spelling(machine, line, code, paid):
     machine.leave_queued(PAY)
     assert (machine.run(line), machine.paid) == (code, paid)
 
@@ -151,10 +182,10 @@ def test_a_notice_in_an_interactive_shell_does_not_make_the_script_pay_again(mac
     machine.leave_queued(PAY)
     machine.run(answer="")
     assert "Paid ₹77.00" in capsys.readouterr().err
-    assert (machine.run(PAY), machine.paid) == (5, [77])
+    assert (machine.run(PAY), machine.paid) == (1, [77])
 
 
-@pytest.mark.parametrize(("is_killed", "code"), [(True, 5), (False, 0)])
+@pytest.mark.parametrize(("is_killed", "code"), [(True, 1), (False, 0)])
 def test_a_late_outcome_counts_as_shown_only_if_the_script_reaches_its_end(machine, is_killed, code):
     def script():
         machine.gateway.is_down = True
@@ -167,61 +198,6 @@ def test_a_late_outcome_counts_as_shown_only_if_the_script_reaches_its_end(machi
     with suppress(SystemExit):
         machine.run(script=script(), keep_going=True)
     assert machine.run(PAY) == code
-
-
-def test_a_repeat_of_a_payment_that_is_still_queued_queues_no_other(machine):
-    machine.leave_queued(PAY)
-    machine.leave_queued(PAY)
-    assert (machine.run(PAY), machine.paid) == (5, [77])
-
-
-def test_a_repeat_of_a_declined_payment_pays_nothing_and_stops_the_script(machine):
-    machine.lose_output(TOO_MUCH)
-    machine.gateway.balances_minor["alice@ICICI"] = 10**10
-    assert (machine.run(TOO_MUCH, PAY), machine.paid) == (6, [])
-
-
-def test_a_script_continues_after_a_repeat_and_a_later_failure_sets_the_exit_code(machine):
-    machine.interrupt(PAY)
-    assert (machine.run(PAY, "pay bob@HDFC 1 from ICICI", TOO_MUCH), machine.paid) == (3, [77, 1])
-
-
-@pytest.mark.parametrize("stop", [Machine.leave_queued, Machine.lose_output])
-def test_equal_lines_of_one_script_are_separate_payments(machine, stop):
-    stop(machine, PAY, PAY)
-    assert len(machine.outbox.all_items()) == 2
-    assert (machine.run(PAY, PAY), machine.paid) == (5, [77, 77])
-    assert (machine.run(PAY, PAY, is_forced=True), machine.paid) == (0, [77] * 4)
-
-
-@pytest.fixture
-def set_hours_passed(monkeypatch):
-    return lambda hours: monkeypatch.setattr(
-        unfinished, "time", SimpleNamespace(time=lambda: time.time() + hours * 3600)
-    )
-
-
-@pytest.mark.parametrize(("hours", "code"), [(119, 5), (121, 0)])
-def test_a_line_is_a_repeat_for_five_days(machine, set_hours_passed, hours, code):
-    machine.run(PAY, TOO_MUCH)
-    set_hours_passed(hours)
-    assert machine.run(PAY) == code
-
-
-def test_a_loop_that_retries_until_exit_code_0_pays_once_and_a_later_run_pays_again(machine, set_hours_passed):
-    machine.interrupt(PAY, OTHER)
-    for hours in (0, 0.4, 0.8):
-        set_hours_passed(hours)
-        assert (machine.run(PAY, OTHER), machine.paid) == (5, [77, 1])
-    set_hours_passed(2)
-    assert (machine.run(PAY, OTHER), machine.paid) == (0, [77, 1] * 2)
-
-
-def test_json_marks_a_repeat(machine, capsys):
-    machine.leave_queued(PAY)
-    machine.run(PAY, is_json=True)
-    result = json.loads(capsys.readouterr().out.splitlines()[-1])
-    assert (result["is_repeat"], result["payment"]["state"]) == (True, "committed")
 
 
 @pytest.mark.parametrize(("answer", "paid"), [("", [77]), ("yes", [77, 77])])
@@ -246,7 +222,7 @@ def test_an_outcome_is_not_shown_by_a_shell_that_started_without_stdout(machine,
     with monkeypatch.context() as patch:
         patch.setattr("sys.__stdout__", None)
         machine.run(PAY)
-    assert (machine.run(PAY), machine.paid) == (5, [77])
+    assert (machine.run(PAY), machine.paid) == (1, [77])
 
 
 @pytest.mark.parametrize(
@@ -254,117 +230,39 @@ def test_an_outcome_is_not_shown_by_a_shell_that_started_without_stdout(machine,
     [
         ("pya bob@HDFC 1 from ICICI", 2),
         ("history -n x", 2),
-        ("pay bob@HDFC 1.001 from ICICI", 1),
-        ("pay bob@HDFC 0 from ICICI", 1),
-        ("pay bob@HDCF 1 from ICICI", 1),
-        ("authorize bob@HDFC 1 from ICIC", 1),
-        (f"{OTHER} memo {'x' * 141}", 1),
-        ("refund a 1O", 1),
-        (f"void a memo {'x' * 141}", 1),
+        ("pay bob@HDFC 1.001 from ICICI id b", 1),
+        ("pay bob@HDFC 0 from ICICI id b", 1),
+        ("pay bob@HDCF 1 from ICICI id b", 1),
+        ("authorize bob@HDFC 1 from ICIC id b", 1),
+        (f"{OTHER} memo {'x' * 141} id b", 1),
+        ("refund a 1O id b", 1),
+        (f"void a memo {'x' * 141} id b", 1),
         ("pay-file missing.csv id a", 1),
         ("2\nbob@HDFC\nten\nICICI\nrent", 1),
     ],
 )
 def test_a_script_with_an_invalid_line_pays_nothing(machine, capsys, wrong, code):
-    assert (machine.run(PAY, "# a comment", *wrong.splitlines()), machine.paid) == (code, [])
+    assert (machine.run(f"{PAY} id a", "# a comment", *wrong.splitlines()), machine.paid) == (code, [])
     assert "line 3: " in capsys.readouterr().err
-    assert (machine.run(PAY, OTHER), machine.paid) == (0, [77, 1])
 
 
 def test_answers_to_the_menu_and_lines_after_quit_are_not_checked_as_commands(machine):
-    assert (machine.run(PAY, "2", "bob@HDFC", "9", "ICICI", "rent", "quit", "pya"), machine.paid) == (0, [77, 9])
-
-
-@pytest.mark.parametrize("end", [TOO_MUCH, "payment unknown", "pya", KeyboardInterrupt, SystemExit, "outage"])
-@pytest.mark.parametrize("keep_going", [False, True])
-@pytest.mark.slow
-def test_paid_lines_are_not_paid_again_after_any_early_end(machine, end, keep_going):
-    def script():
-        yield from (PAY, PAY)
-        if not isinstance(end, str):
-            raise end
-        machine.gateway.is_down = end == "outage"
-        yield "balance" if end == "outage" else end
-
-    with suppress(KeyboardInterrupt, SystemExit):
-        machine.run(script=script(), keep_going=keep_going)
-    machine.gateway.is_down = False
-    assert machine.run("balance", "pay bob@HDFC 2 from ICICI") == 0
-    assert (machine.run(OTHER, PAY, TOO_MUCH, PAY), machine.paid) == (3, [77, 77, 2, 1])
-    assert (machine.run(PAY, PAY, OTHER, PAY), machine.paid) == (5, [77, 77, 2, 1, 77])
-
-
-def test_a_script_that_succeeded_pays_again(machine):
-    assert (machine.run(PAY), machine.run(PAY), machine.paid) == (0, 0, [77, 77])
-
-
-def test_a_declined_line_is_tried_again(machine):
-    machine.run(PAY, TOO_MUCH)
-    machine.gateway.balances_minor["alice@ICICI"] = 10**10
-    assert (machine.run(PAY, TOO_MUCH), machine.paid) == (5, [77, 999999])
-
-
-def test_a_paid_line_is_not_paid_again_after_the_outbox_was_lost(machine):
-    machine.run(PAY, TOO_MUCH)
-    machine.outbox.path.unlink()
-    machine.run(PAY)
-    assert machine.paid == [77]
-
-
-def test_a_line_that_cannot_be_remembered_is_not_sent(machine, tmp_path):
-    (tmp_path / "unfinished").touch()
-    assert (machine.run(PAY), machine.run(f"{PAY} --force"), machine.paid) == (1, 1, [])
+    assert (machine.run("2", "bob@HDFC", "9", "ICICI", "rent", "quit", "pya", PAY), machine.paid) == (0, [9])
 
 
 @pytest.mark.parametrize(
     "line", ["refund a 5", "capture a 5", "void a", "charge a 5", "authorize bob@HDFC 5 from ICICI"]
 )
-@pytest.mark.parametrize(("is_response_lost", "answer"), [(False, None), (True, None), (True, "")])
-def test_no_kind_of_transaction_is_made_again_unless_forced(machine, line, is_response_lost, answer):
-    keys = []
-
-    def transact(*_, idempotency_key, **__):
-        keys.append(idempotency_key)
-        if is_response_lost and len(keys) == 1:
-            raise OutcomeUnknown("lost")
-        return view("refund", replayed=idempotency_key in keys[:-1])
-
+@pytest.mark.parametrize(("option", "answer", "count"), [("", "", 1), ("", "yes", 2), (" --force", "", 2)])
+def test_a_person_is_asked_before_a_line_without_a_response_is_sent_again(machine, line, option, answer, count):
+    transact = Mock(side_effect=[OutcomeUnknown("lost"), view("refund")])
     setattr(machine.gateway, line.split()[0], transact)
-    assert machine.run(line, TOO_MUCH, answer=answer) == (7 if is_response_lost else 3)
-    assert (machine.run(line.replace("5", "₹5.00"), answer=answer), len(set(keys))) == (5, 1)
-    assert (machine.run(f"{line} --force", answer=answer), len(set(keys))) == (0, 2)
+    machine.run(line, line + option, answer=answer, keep_going=True)
+    assert len({call.kwargs["idempotency_key"] for call in transact.call_args_list}) == count
 
 
-def test_a_paid_line_that_is_given_an_id_is_refused_with_the_id_that_it_had(machine, capsys):
-    machine.run(f"{PAY} id old", PAY, TOO_MUCH)
-    advice = f"id {machine.gateway.sent[1]}"
-    assert (machine.run(f"{PAY} id new"), f"`{advice}`" in capsys.readouterr().err) == (1, True)
-    assert (machine.run(f"{PAY} id old", f"{PAY} {advice}"), machine.paid) == (0, [77, 77])
-
-
-@pytest.mark.slow
-def test_a_line_that_differs_in_any_detail_is_no_repeat(machine):
-    for verb in ("refund", "capture", "authorize"):
-        setattr(
-            machine.gateway, verb, lambda *_, idempotency_key, **__: keys.append(idempotency_key) or view("refund")
-        )
-    keys, reserve = [], "authorize bob@HDFC 77 from ICICI"
-    lines = "refund a", "refund b", "refund a 5", "refund a of bob", "refund a memo m", "capture a", reserve
-    for line in (*lines, f"{reserve} for 1d", reserve.replace("bob", "eve")):
-        assert machine.run(line, "payment unknown") == 1
-    assert len(set(keys)) == 9
-
-
-@pytest.mark.slow
-def test_a_declined_refund_is_tried_again_under_a_new_id(machine):
-    machine.gateway.refund = Mock(return_value=view("refund", outcome="declined"))
-    assert machine.run("refund a") == machine.run("refund a") == 3
-    assert len({each.kwargs["idempotency_key"] for each in machine.gateway.refund.call_args_list}) == 2
-
-
-@pytest.mark.slow
 def test_a_script_does_not_repeat_a_payment_that_a_person_left_queued(machine):
     machine.gateway.is_down = True
     machine.run(PAY, answer="")
     machine.gateway.is_down = False
-    assert (machine.run(PAY), machine.paid) == (5, [77])
+    assert (machine.run(PAY), machine.paid) == (1, [77])
