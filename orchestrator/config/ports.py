@@ -4,18 +4,21 @@ import errno
 import re
 import secrets
 import socket
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 import psutil
+import yaml
 
 from interbank.names import split_address
 from interbank.sanitize import escape_unprintable
 from nodes.common.platform import listening_pid
 
-_TEMPLATE_ADDRESS = re.compile(r"(?<!//)localhost:[0-9]+")
-"""A node's address. The port in a URL belongs to another program, such as a reverse proxy."""
+_TEMPLATE_ADDRESS = re.compile(r"localhost:[0-9]+")
+_ADDRESS_KEYS = ("address", "replicas")
+"""The keys at which a node listens. A port under any other key belongs to another program, like a mail server."""
 _RESERVABLE_PORTS = range(12_000, 30_000)
 """This range lies below the node ports of Kubernetes and the default ephemeral ports of Linux and macOS."""
 _RESERVE_ATTEMPTS = 1000
@@ -102,9 +105,24 @@ def assign_free_ports(config: Path, *, always: bool) -> bool:
     Unless ``always`` is set, the ports are replaced only if at least one of them is unavailable.
     """
     text = config.read_text(encoding="utf-8")
-    defaults = set(_TEMPLATE_ADDRESS.findall(text))
+    values = list(_find_addresses(yaml.compose(text, yaml.SafeLoader)))
+    defaults = {value.value for value in values}
     if not always and not any(map(bind_error, defaults)):
         return False
     free = {address: f"localhost:{reserve_port()}" for address in defaults}
-    config.write_text(_TEMPLATE_ADDRESS.sub(lambda match: free[match[0]], text), encoding="utf-8")
+    for value in reversed(values):  # The text is edited in place, so that its comments stay.
+        text = text[: value.start_mark.index] + free[value.value] + text[value.end_mark.index :]
+    config.write_text(text, encoding="utf-8")
     return True
+
+
+def _find_addresses(node: yaml.Node, key: str = "") -> Iterator[yaml.Node]:
+    """Yield the nodes' addresses on localhost, in the order of the text. ``key`` is the key above ``node``."""
+    if isinstance(node, yaml.MappingNode):
+        for name, value in node.value:
+            yield from _find_addresses(value, name.value)
+    elif isinstance(node, yaml.SequenceNode):
+        for item in node.value:
+            yield from _find_addresses(item, key)
+    elif key in _ADDRESS_KEYS and _TEMPLATE_ADDRESS.fullmatch(node.value):
+        yield node

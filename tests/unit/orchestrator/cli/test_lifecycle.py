@@ -202,6 +202,17 @@ def test_init_gives_a_single_bank_a_cap_only_on_request(run, tmp_path, options, 
     assert load_config(tmp_path / "campus/cluster.yaml").banks["UNI"].net_debit_cap == cap
 
 
+def test_free_ports_are_given_only_to_the_nodes(run, tmp_path):
+    text = "Frühstück, address: localhost:50052"
+    options = "--mail-server=localhost:2525", "--mail-sender=pay@campus.example", f"--top-up-text={text}"
+    assert run(*REAL, *options, "--public-url=https://pay.campus.example", "--free-ports")[0] == 0
+    config = load_config(tmp_path / "campus/cluster.yaml")
+    assert (config.mail.server, config.banks["UNI"].top_up_text) == ("localhost:2525", text)
+    ports = [int(address.rpartition(":")[2]) for address in config.listen_addresses.values()]
+    assert len(set(ports)) == 5
+    assert all(12_000 <= port < 30_000 for port in ports)
+
+
 def test_init_writes_the_settings_for_top_ups(run, tmp_path):
     options = "--iban=DE89 3704 0044 0532 0130 00", "--account-holder=Union", "--top-up-text=Cash: at desk #1"
     assert "single bank" in run(*REAL, "--bank=COOP", *options)[2]
