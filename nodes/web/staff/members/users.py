@@ -310,6 +310,9 @@ async def _translate(console: Console, name: str, order: _Order) -> tuple[dict[s
         }
         options += ["--merchant", merchant.name, *(f"--origin={origin}" for origin in merchant.origins)]
         options += ["--cashier"] if merchant.is_cashier else []
+        if order.verb != "add":  # The form replaces the registration, but the command keeps what is not given.
+            options += [] if merchant.is_cashier else ["--no-cashier"]
+            options += [] if merchant.origins else ["--no-origins"]
         options += ["--float", format_amount(merchant.float_minor, currency)] if merchant.float_minor else []
     if order.verb == "enable":
         await _refuse_demo_password(console, name)
