@@ -217,7 +217,7 @@ def claim_that_the_gateway_lost_records(database):
 
 
 def settle(cluster, window):
-    cluster.run("settlement", "close")
+    cluster.run("settlement", "close", str(window))
     cluster.run("settlement", "settle", str(window), "--reference", f"wire {window}")
 
 

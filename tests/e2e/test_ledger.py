@@ -131,7 +131,7 @@ def test_an_unknown_payment_is_an_error(cluster):
 
 @pytest.mark.usefixtures("transaction_id")
 def test_a_window_reports_each_banks_flows_and_is_closed_and_settled_once(cluster, operate):
-    operate("settlement close")
+    operate("settlement close 1")
     with cluster.client("charlie") as charlie:
         for bank, payee, amount in (
             ("SBI", "bob@ICICI", "5"),
@@ -145,7 +145,7 @@ def test_a_window_reports_each_banks_flows_and_is_closed_and_settled_once(cluste
     owed = {row["bank"]: (row["net_minor"], row["owed_by_minor"].get("SBI", 0)) for row in operate("settlement")}
     assert owed == {"HDFC": (100_000, 0), "ICICI": (-99_200, 800), "SBI": (-800, 0)}
 
-    closed = operate("settlement close --by priya")
+    closed = operate("settlement close 2 --by priya")
     assert pick(closed, "number state closed_by settled_at replayed") == [2, "closed", "priya", None, False]
     assert closed["debts"] == [{"debtor": "SBI", "creditor": "ICICI", "amount_minor": 800, "currency": "INR"}]
     assert pick(closed["balances"][-1], "deposits_minor withdrawals_minor closing_minor") == [5000, 3000, 851_200]
@@ -238,8 +238,11 @@ def test_each_option_changes_one_setting_of_a_user_and_keeps_the_others(operate)
         "--merchant Maps --origin {} --origin {}".format(*origins): {
             "merchant": {"name": "Maps", "origins": origins, "cashier": False}
         },
-        "--merchant Desk --cashier": {"merchant": {"name": "Desk", "origins": [], "cashier": True}},
-        "--float 5": {"merchant": {"name": "Desk", "origins": [], "cashier": True, "float_minor": 500}},
+        "--cashier": {"merchant": {"name": "Maps", "origins": origins, "cashier": True}},
+        "--float 5": {"merchant": {"name": "Maps", "origins": origins, "cashier": True, "float_minor": 500}},
+        "--merchant Desk": {"merchant": {"name": "Desk", "origins": origins, "cashier": True, "float_minor": 500}},
+        "--no-origins": {"merchant": {"name": "Desk", "origins": [], "cashier": True, "float_minor": 500}},
+        "--no-cashier": {"merchant": {"name": "Desk", "origins": [], "cashier": False}},
         "--no-merchant": {"merchant": None},
         "--no-display-name": {"display_name": ""},
     }.items():

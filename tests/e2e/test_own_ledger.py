@@ -145,8 +145,9 @@ def test_a_settlement_moves_clearing_to_the_settlement_account(cluster, banks):
     committed(cluster.alice.pay(f"alice@{banks[0]}", f"bob@{banks[1]}", "500", "INR"))
     before = example_balances(cluster.folder)
     assert (before[CLEARING] > 0) == (banks[0] == "HDFC")
-    cluster.run("settlement", "close")
-    cluster.run("settlement", "settle", "1" if banks[0] == "HDFC" else "2", "--reference", "RTGS", "--by", "eve")
+    window = "1" if banks[0] == "HDFC" else "2"
+    cluster.run("settlement", "close", window)
+    cluster.run("settlement", "settle", window, "--reference", "RTGS", "--by", "eve")
     after = example_balances(cluster.folder)
     assert (after[CLEARING], after[SETTLEMENT]) == (0, before[SETTLEMENT] + before[CLEARING])
     assert_reconciles(cluster.folder)

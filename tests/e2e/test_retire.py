@@ -38,7 +38,7 @@ def test_a_bank_leaves_for_good(tmp_path):
             shop.create_payment_request("shop@SBI", "1.00", "INR")
             obstacles = cluster.report(*RETIRE, expect=1)["obstacles"]
             assert [obstacle["code"] for obstacle in obstacles] == ["debts", "balances"]
-            cluster.run("settlement", "close")
+            cluster.run("settlement", "close", "1")
             cluster.run("settlement", "settle", "1", "--reference", "wire")
             cluster.run("audit", "--checkpoint", "audit.json")
             cluster.run("backup")

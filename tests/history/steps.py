@@ -371,7 +371,7 @@ HISTORY = [
     Step("stolen-mandate-request", request(None, mandate=_TERMS), Kind.REQUEST),
     once("stolen-mandate", grant_as_new_user("stolen-mandate-request", "kim@HDFC"), Kind.MANDATE),
     once("secure-kim", command("user", "secure", "kim", *BY_EVE), Kind.TERMINATION),
-    once("close-2", command("settlement", "close")),
+    once("close-2", command("settlement", "close", "2")),
     once("settle-2", command("settlement", "settle", "2", "--reference=RTGS 2", "--by=priya"), Kind.SETTLEMENT),
     # Window 3 is only closed, and window 4 stays open. ICICI owes 100 for both together.
     Step("unsettled", pay("alice@ICICI", "bob@HDFC", "70"), Kind.PAYMENT),

@@ -174,8 +174,9 @@ def close(*, number: int | None, actor: str, output: str, folder: ClusterFolder)
 
     Payments are not interrupted. New payments go into the next window.
 
-    WINDOW is the number of the open window. It is optional, but it makes the command safe to repeat: if that
-    window is already closed, the command only shows its report, and does not close the next window.
+    WINDOW is the number of the open window. If that window is already closed, the command only shows its report,
+    so it is safe to repeat. Without WINDOW, the command asks before it closes the open window. Without a terminal,
+    WINDOW is required.
 
     \b
     Examples:
@@ -188,7 +189,7 @@ def close(*, number: int | None, actor: str, output: str, folder: ClusterFolder)
     from interbank.deadlines import deadlines
 
     with _connect(folder) as gateway:
-        number = number or gateway.get_window().number
+        number = number or _confirm_closing(gateway.get_window())
         # A gateway that has started without one of its banks closes no window until its grace period has ended.
         retrying = Retrying(
             retry=retry_if_exception_type(Unavailable),
@@ -252,6 +253,21 @@ def settle(*, number: int, reference: str, actor: str, output: str, folder: Clus
     if response.replayed:
         click.echo(f"Window {number} was already settled; nothing has changed.", err=True)
     _print(response.window, output, replayed=response.replayed)
+
+
+def _confirm_closing(window: "Window") -> int:
+    """Return the number of the open window once a person has agreed to close it, which cannot be undone."""
+    from orchestrator.admin.money.settlement import describe_report
+
+    if not sys.stdin.isatty():
+        raise click.UsageError(
+            "without a terminal, give the window's number, so that a repeat cannot close the next window:"
+            f" the open window is {window.number}"
+        )
+    click.echo(describe_report(window)[0], err=True)
+    if not click.confirm(f"Close window {window.number} for good?", err=True):
+        raise CommandError("no window was closed")
+    return window.number
 
 
 def _connect(folder: ClusterFolder) -> "AdminClient":
