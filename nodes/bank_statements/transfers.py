@@ -39,6 +39,7 @@ _STATES = {
     State.PAYOUT_RETURNED: "Payout that has come back",
     State.PAYOUT_DIVERTED: "Payout sent to the wrong IBAN",
     State.PAYOUT_PAID_TWICE: "Payout paid twice",
+    State.LISTED: "Left for staff to credit",
     State.PAYOUT_MISMATCH: "Names a payout, but does not match it",
 }
 DISPOSITIONS: dict[int, str] = {
@@ -48,6 +49,7 @@ DISPOSITIONS: dict[int, str] = {
     pb.TRANSFER_DISPOSITION_DEPOSITED_BY_HAND: "Deposited by hand",
 }
 """What a dismissed credit was."""
+_NEVER_CREDITED = State.REVERSAL, State.FOREIGN_CURRENCY, State.PAYOUT_RETURNED, *PAYOUT_FAULTS
 
 
 class Transfers(NamedTuple):
@@ -64,11 +66,6 @@ class Transfers(NamedTuple):
     """The entries that are never credited, and need nobody's attention."""
 
     @property
-    def retried_minor(self) -> list[int]:
-        """The amounts of the `due` transfers that the bank has declined earlier."""
-        return [transfer.entry.amount_minor for transfer in self.due if transfer.is_retry]
-
-    @property
     def early_minor(self) -> list[int]:
         """The amounts of the `ignored` credits that precede the account's first imported statement."""
         early = (transfer.entry for transfer in self.ignored if State(transfer.state) is State.BEFORE_START)
@@ -78,19 +75,17 @@ class Transfers(NamedTuple):
 def group_transfers(transfers: Iterable[BankTransfer]) -> Transfers:
     """Group the transfers of a preview or of a finished import."""
     groups = Transfers([], [], [], [], [])
-    by_state = {
-        State.MATCHED: groups.due,
-        State.CREDITED: groups.credited,
-        State.DISMISSED: groups.ignored,
-        State.DEBIT: groups.ignored,
-        State.PAYOUT_SENT: groups.ignored,
-        **dict.fromkeys((State.PAYOUT_RETURNED, *PAYOUT_FAULTS), groups.to_dismiss),
-        State.REVERSAL: groups.to_dismiss,
-        State.FOREIGN_CURRENCY: groups.to_dismiss,
-    }
     for transfer in transfers:
-        group = by_state.get(State(transfer.state), groups.unmatched if transfer.id else groups.ignored)
-        (groups.unmatched if transfer.reason else group).append(transfer)
+        state = State(transfer.state)
+        if not transfer.is_open:
+            group = groups.credited if state is State.CREDITED else groups.ignored
+        elif state in _NEVER_CREDITED:
+            group = groups.to_dismiss
+        elif state is State.MATCHED and not transfer.reason:
+            group = groups.due
+        else:
+            group = groups.unmatched
+        group.append(transfer)
     return groups
 
 
@@ -161,14 +156,6 @@ def describe_state(state: int, reason: int = 0) -> str:
     if state != State.DECLINED:
         return _STATES[State(state)]
     return f"Declined, because {explain_decline(reason)}"
-
-
-def describe_retries(amounts_minor: Iterable[int], currency: str) -> str:
-    """Return the notice about the declined transfers that an import credits."""
-    return (
-        f"This import credits {count_and_total(amounts_minor, currency)} that the bank declined earlier."
-        " If you have sent any of that money back, or deposited it by hand, dismiss that transfer first."
-    )
 
 
 def describe_early(amounts_minor: Iterable[int], currency: str) -> str:

@@ -4,6 +4,8 @@ A form takes its text from here, so that the two operators always read the same 
 come from `nodes.core.closed_loop.batches.Batch`.
 """
 
+from collections.abc import Iterable
+
 from interbank.money import format_money
 from nodes.core.closed_loop.bank_transfers import State
 
@@ -11,6 +13,7 @@ ADVICE_LABEL = "Take care"
 """The label of the advice that accompanies every proposal of its kind."""
 
 CHECK_WHO_ASKS = "Check who is asking. Whoever receives the new activation link can spend this member's money."
+CHECK_LISTED_CREDITS = "Check that nobody has sent any of this money back, or has deposited it by hand."
 RECOVERED_WINDOW = (
     "This window replaces the windows that were lost with the gateway's database. It contains only the amounts"
     " that they settled."
@@ -59,7 +62,32 @@ def warn_of_transfer(state: int, is_credit: bool) -> str:
             " withdraw it if it has been credited. If you have sent the recalled money back yourselves, dismiss"
             " only the reversal, and assign any later transfer of that member that is listed."
         )
-    return "Credit it only if the reversal belongs to another transfer." if state == State.REVERSED else ""
+    if state == State.REVERSED:
+        return (
+            "Credit it only if the reversal belongs to another transfer. If it has been deposited by hand, say so"
+            " when you dismiss it, which puts its reversal on the list."
+        )
+    return ""
+
+
+def warn_of_dismissals(entries: Iterable[tuple[int, bool]]) -> list[str]:
+    """Return what to check before dismissing several entries. Each is its `State`, and whether it is a credit."""
+    kinds, warnings = set(entries), []
+    if (State.REVERSAL, False) in kinds:
+        warnings.append(
+            "Dismissing a reversal withdraws nothing. If a member was credited with the recalled money, she keeps"
+            " it and can have it paid out, so first withdraw each amount that matters."
+        )
+    if (State.REVERSAL, True) in kinds:
+        warnings.append(
+            "The real bank has returned money that you had sent. Its owner may still be waiting for it."
+        )
+    if (State.REVERSED, True) in kinds:
+        warnings.append(
+            "Leave out any recalled credit that has been deposited by hand, and dismiss that one singly."
+        )
+    states = {state for state, _ in kinds}
+    return warnings + [caution for state, caution in _PAYOUT_CAUTIONS.items() if state in states]
 
 
 def advise_on_resolution(initiator: str) -> str:

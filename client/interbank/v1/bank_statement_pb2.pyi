@@ -9,6 +9,7 @@ import google.protobuf.descriptor
 import google.protobuf.internal.containers
 import google.protobuf.internal.enum_type_wrapper
 import google.protobuf.message
+import google.protobuf.timestamp_pb2
 import interbank.v1.payment_pb2
 import sys
 import typing
@@ -104,9 +105,7 @@ class _BankTransferStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapp
     DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
     BANK_TRANSFER_STATE_UNSPECIFIED: _BankTransferState.ValueType  # 0
     BANK_TRANSFER_STATE_MATCHED: _BankTransferState.ValueType  # 1
-    """The reference names an account, which has not been credited yet. In a preview, a declined transfer has this
-    state again if the bank would now accept it.
-    """
+    """The reference names an account, which has not been credited yet. An import credits only such transfers."""
     BANK_TRANSFER_STATE_CREDITED: _BankTransferState.ValueType  # 2
     """The transfer has been deposited."""
     BANK_TRANSFER_STATE_UNMATCHED: _BankTransferState.ValueType  # 3
@@ -153,6 +152,10 @@ class _BankTransferStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapp
     """The debit pays a payout that had already been sent, put back, replaced or paid by hand."""
     BANK_TRANSFER_STATE_PAYOUT_MISMATCH: _BankTransferState.ValueType  # 18
     """The entry names a payout or a run, but has another amount, or that payout is unknown or was in no file."""
+    BANK_TRANSFER_STATE_LISTED: _BankTransferState.ValueType  # 19
+    """The reference names an account, but an import has left the transfer to the staff, for example because that
+    account did not exist yet. Only an operator can credit it.
+    """
     BANK_TRANSFER_STATE_ALREADY_RECORDED: _BankTransferState.ValueType  # 20
     """The entry is a part of a recorded sum, or the sum of recorded parts, so it changes nothing."""
 
@@ -161,9 +164,7 @@ class BankTransferState(_BankTransferState, metaclass=_BankTransferStateEnumType
 
 BANK_TRANSFER_STATE_UNSPECIFIED: BankTransferState.ValueType  # 0
 BANK_TRANSFER_STATE_MATCHED: BankTransferState.ValueType  # 1
-"""The reference names an account, which has not been credited yet. In a preview, a declined transfer has this
-state again if the bank would now accept it.
-"""
+"""The reference names an account, which has not been credited yet. An import credits only such transfers."""
 BANK_TRANSFER_STATE_CREDITED: BankTransferState.ValueType  # 2
 """The transfer has been deposited."""
 BANK_TRANSFER_STATE_UNMATCHED: BankTransferState.ValueType  # 3
@@ -210,6 +211,10 @@ BANK_TRANSFER_STATE_PAYOUT_PAID_TWICE: BankTransferState.ValueType  # 17
 """The debit pays a payout that had already been sent, put back, replaced or paid by hand."""
 BANK_TRANSFER_STATE_PAYOUT_MISMATCH: BankTransferState.ValueType  # 18
 """The entry names a payout or a run, but has another amount, or that payout is unknown or was in no file."""
+BANK_TRANSFER_STATE_LISTED: BankTransferState.ValueType  # 19
+"""The reference names an account, but an import has left the transfer to the staff, for example because that
+account did not exist yet. Only an operator can credit it.
+"""
 BANK_TRANSFER_STATE_ALREADY_RECORDED: BankTransferState.ValueType  # 20
 """The entry is a part of a recorded sum, or the sum of recorded parts, so it changes nothing."""
 Global___BankTransferState: typing_extensions.TypeAlias = BankTransferState
@@ -538,6 +543,11 @@ class BankTransfer(google.protobuf.message.Message):
     IS_RETRY_FIELD_NUMBER: builtins.int
     DISPOSITION_FIELD_NUMBER: builtins.int
     PAYOUT_REFERENCE_FIELD_NUMBER: builtins.int
+    IS_OPEN_FIELD_NUMBER: builtins.int
+    DISMISSED_AT_FIELD_NUMBER: builtins.int
+    CREDIT_ID_FIELD_NUMBER: builtins.int
+    CAN_CREDIT_WITH_OTHERS_FIELD_NUMBER: builtins.int
+    CAN_DISMISS_WITH_OTHERS_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The identity of the transfer. It is empty for an entry that is never recorded."""
     state: Global___BankTransferState.ValueType
@@ -555,17 +565,30 @@ class BankTransfer(google.protobuf.message.Message):
     is_recorded: builtins.bool
     """True if an imported statement has already contained the transfer."""
     is_retry: builtins.bool
-    """In a preview, true for a matched transfer whose deposit was declined earlier, and which an import tries again."""
+    """Always false, because an import does not retry a declined deposit."""
     disposition: Global___TransferDisposition.ValueType
     """For `BANK_TRANSFER_STATE_DISMISSED`, why the credit is not deposited, if staff have said so."""
     payout_reference: builtins.str
     """The ID of the payout or of the payout run that the entry concerns, if there is one."""
+    is_open: builtins.bool
+    """True if the entry is in the unmatched list, or if an import would put it there or credit it."""
+    credit_id: builtins.str
+    """For a reversal, the ID of the credit that it takes back, if the statements show which one that is."""
+    can_credit_with_others: builtins.bool
+    """True if `ResolveTransfers` can credit the transfer to `entry.account`."""
+    can_dismiss_with_others: builtins.bool
+    """True if `ResolveTransfers` can dismiss the entry."""
     @property
     def entry(self) -> Global___BankStatementEntry:
         """The entry. Its `account` is the account that has been credited, that the bank has declined, or that is to be
         credited. For any other recorded transfer, it is the account that the reference names, if there is one.
-        For the entry of a single payout, it is the payout's account.
+        For the entry of a single payout, it is the payout's account. For a reversal whose credit has been deposited, it
+        is the account that received that deposit.
         """
+
+    @property
+    def dismissed_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """For `BANK_TRANSFER_STATE_DISMISSED`, the time of the dismissal, unless release 3.2 or an earlier one stored it."""
 
     def __init__(
         self,
@@ -581,9 +604,14 @@ class BankTransfer(google.protobuf.message.Message):
         is_retry: builtins.bool = ...,
         disposition: Global___TransferDisposition.ValueType = ...,
         payout_reference: builtins.str = ...,
+        is_open: builtins.bool = ...,
+        dismissed_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        credit_id: builtins.str = ...,
+        can_credit_with_others: builtins.bool = ...,
+        can_dismiss_with_others: builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["entry", b"entry"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "disposition", b"disposition", "entry", b"entry", "id", b"id", "is_recorded", b"is_recorded", "is_retry", b"is_retry", "name", b"name", "payout_reference", b"payout_reference", "reason", b"reason", "state", b"state", "transaction_id", b"transaction_id"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["dismissed_at", b"dismissed_at", "entry", b"entry"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "can_credit_with_others", b"can_credit_with_others", "can_dismiss_with_others", b"can_dismiss_with_others", "credit_id", b"credit_id", "dismissed_at", b"dismissed_at", "disposition", b"disposition", "entry", b"entry", "id", b"id", "is_open", b"is_open", "is_recorded", b"is_recorded", "is_retry", b"is_retry", "name", b"name", "payout_reference", b"payout_reference", "reason", b"reason", "state", b"state", "transaction_id", b"transaction_id"]) -> None: ...
 
 Global___BankTransfer: typing_extensions.TypeAlias = BankTransfer
 
@@ -626,10 +654,13 @@ class PreviewStatementResponse(google.protobuf.message.Message):
     HAS_NEWS_FIELD_NUMBER: builtins.int
     STARTS_ACCOUNT_FIELD_NUMBER: builtins.int
     SKIPPED_DAYS_FIELD_NUMBER: builtins.int
+    LACKS_UNEXPLAINED_ENTRY_FIELD_NUMBER: builtins.int
     has_news: builtins.bool
     """True if an import would record an entry or a correction, or advance the last imported day."""
     starts_account: builtins.bool
     """True if this would be the account's first import, which sets its opening balance."""
+    lacks_unexplained_entry: builtins.bool
+    """True if one of the `missing` entries has not been dismissed, and no recorded correction covers its day."""
     @property
     def transfers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
         """One transfer for each entry, in the same order."""
@@ -659,9 +690,10 @@ class PreviewStatementResponse(google.protobuf.message.Message):
         has_news: builtins.bool = ...,
         starts_account: builtins.bool = ...,
         skipped_days: collections.abc.Iterable[Global___StatementGap] | None = ...,
+        lacks_unexplained_entry: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["refusal", b"refusal"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["has_news", b"has_news", "missing", b"missing", "refusal", b"refusal", "skipped_days", b"skipped_days", "starts_account", b"starts_account", "transfers", b"transfers"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["has_news", b"has_news", "lacks_unexplained_entry", b"lacks_unexplained_entry", "missing", b"missing", "refusal", b"refusal", "skipped_days", b"skipped_days", "starts_account", b"starts_account", "transfers", b"transfers"]) -> None: ...
 
 Global___PreviewStatementResponse: typing_extensions.TypeAlias = PreviewStatementResponse
 
@@ -734,20 +766,26 @@ class ListUnmatchedTransfersRequest(google.protobuf.message.Message):
     PAGE_SIZE_FIELD_NUMBER: builtins.int
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     ID_FIELD_NUMBER: builtins.int
+    IDS_FIELD_NUMBER: builtins.int
     page_size: builtins.int
-    """The greatest number of transfers to return. The default and the maximum are both 100."""
+    """The greatest number of transfers to return. The default is 100, and the maximum is 1,000."""
     page_token: builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
     id: builtins.str
     """If set, only the transfer with this ID is returned, whatever its state is."""
+    @property
+    def ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """If set, only the transfers with these IDs are returned, whatever their states are. There may be up to 1,000."""
+
     def __init__(
         self,
         *,
         page_size: builtins.int = ...,
         page_token: builtins.str = ...,
         id: builtins.str = ...,
+        ids: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["id", b"id", "page_size", b"page_size", "page_token", b"page_token"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["id", b"id", "ids", b"ids", "page_size", b"page_size", "page_token", b"page_token"]) -> None: ...
 
 Global___ListUnmatchedTransfersRequest: typing_extensions.TypeAlias = ListUnmatchedTransfersRequest
 
@@ -760,6 +798,7 @@ class ListUnmatchedTransfersResponse(google.protobuf.message.Message):
     TRANSFERS_FIELD_NUMBER: builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
     ACCOUNTS_FIELD_NUMBER: builtins.int
+    RECALLED_FIELD_NUMBER: builtins.int
     next_page_token: builtins.str
     """The value to pass as `page_token` to request the next page. It is empty on the last page."""
     @property
@@ -770,14 +809,21 @@ class ListUnmatchedTransfersResponse(google.protobuf.message.Message):
     def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___RealAccount]:
         """The real account of each bank that has an IBAN."""
 
+    @property
+    def recalled(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
+        """If the request's `id` is that of a reversal, the credit that it takes back. If that credit is not known, up to
+        ten earlier credits of the same amount whose money is in a member's account, the likeliest first.
+        """
+
     def __init__(
         self,
         *,
         transfers: collections.abc.Iterable[Global___BankTransfer] | None = ...,
         next_page_token: builtins.str = ...,
         accounts: collections.abc.Iterable[Global___RealAccount] | None = ...,
+        recalled: collections.abc.Iterable[Global___BankTransfer] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "next_page_token", b"next_page_token", "transfers", b"transfers"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "next_page_token", b"next_page_token", "recalled", b"recalled", "transfers", b"transfers"]) -> None: ...
 
 Global___ListUnmatchedTransfersResponse: typing_extensions.TypeAlias = ListUnmatchedTransfersResponse
 
@@ -843,3 +889,81 @@ class ResolveTransferResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["transfer", b"transfer"]) -> None: ...
 
 Global___ResolveTransferResponse: typing_extensions.TypeAlias = ResolveTransferResponse
+
+@typing.final
+class ChosenTransfer(google.protobuf.message.Message):
+    """One of the entries that `ResolveTransfers` resolves."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ID_FIELD_NUMBER: builtins.int
+    ACCOUNT_FIELD_NUMBER: builtins.int
+    id: builtins.str
+    """The ID of the transfer. Required."""
+    account: builtins.str
+    """The account to credit, which must be the transfer's `entry.account`. If it is empty, the entry is dismissed."""
+    def __init__(
+        self,
+        *,
+        id: builtins.str = ...,
+        account: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "id", b"id"]) -> None: ...
+
+Global___ChosenTransfer: typing_extensions.TypeAlias = ChosenTransfer
+
+@typing.final
+class ResolveTransfersRequest(google.protobuf.message.Message):
+    """The request message of `ResolveTransfers`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TRANSFERS_FIELD_NUMBER: builtins.int
+    DISPOSITION_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    ACTOR_FIELD_NUMBER: builtins.int
+    disposition: Global___TransferDisposition.ValueType
+    """For a dismissal, why the credits are not deposited. It is required if there is a credit in the cluster's currency
+    that is no reversal, has not been reversed and concerns no payout, and it applies only to such credits.
+    """
+    reason: builtins.str
+    """The reason for this decision: up to 140 characters on one line. Required."""
+    actor: builtins.str
+    """The user name of the person who resolves the transfers. It is required with the operator's certificate. In a
+    call with a session token, it is ignored and the token's user is recorded instead.
+    """
+    @property
+    def transfers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ChosenTransfer]:
+        """From 1 to 10,000 different entries. Either all of them have an account, or none."""
+
+    def __init__(
+        self,
+        *,
+        transfers: collections.abc.Iterable[Global___ChosenTransfer] | None = ...,
+        disposition: Global___TransferDisposition.ValueType = ...,
+        reason: builtins.str = ...,
+        actor: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "disposition", b"disposition", "reason", b"reason", "transfers", b"transfers"]) -> None: ...
+
+Global___ResolveTransfersRequest: typing_extensions.TypeAlias = ResolveTransfersRequest
+
+@typing.final
+class ResolveTransfersResponse(google.protobuf.message.Message):
+    """The response message of `ResolveTransfers`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    DECLINED_FIELD_NUMBER: builtins.int
+    @property
+    def declined(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
+        """The transfers whose deposits the bank has declined. They stay in the unmatched list."""
+
+    def __init__(
+        self,
+        *,
+        declined: collections.abc.Iterable[Global___BankTransfer] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["declined", b"declined"]) -> None: ...
+
+Global___ResolveTransfersResponse: typing_extensions.TypeAlias = ResolveTransfersResponse

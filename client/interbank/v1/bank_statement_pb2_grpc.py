@@ -59,6 +59,11 @@ class BankStatementServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_bank__statement__pb2.ResolveTransferRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_bank__statement__pb2.ResolveTransferResponse.FromString,
                 _registered_method=True)
+        self.ResolveTransfers = channel.unary_unary(
+                '/interbank.v1.BankStatementService/ResolveTransfers',
+                request_serializer=interbank_dot_v1_dot_bank__statement__pb2.ResolveTransfersRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_bank__statement__pb2.ResolveTransfersResponse.FromString,
+                _registered_method=True)
 
 
 class BankStatementServiceServicer(object):
@@ -81,7 +86,8 @@ class BankStatementServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ImportStatement(self, request, context):
-        """Records the new entries of a statement, and deposits the credits that name an account.
+        """Records the new entries of a statement, and deposits the matched credits that name an account. It never credits
+        a transfer that was declined, or that an earlier import has left to the staff.
 
         Errors:
 
@@ -116,6 +122,22 @@ class BankStatementServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ResolveTransfers(self, request, context):
+        """Credits several unmatched transfers to the accounts with which they are listed, or dismisses several entries.
+        Every entry is checked before any of them changes.
+
+        Errors:
+
+        - `NOT_FOUND`: one of the transfers is not recorded.
+        - `INVALID_ARGUMENT`: a field is invalid.
+        - `FAILED_PRECONDITION`: an entry was already resolved in another way or needs `ResolveTransfer`, as a possible
+        duplicate does, or the request is waiting for a second operator (see `ProposalService`).
+        - `UNAVAILABLE`: the bank is unavailable. Repeat the request.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_BankStatementServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -138,6 +160,11 @@ def add_BankStatementServiceServicer_to_server(servicer, server):
                     servicer.ResolveTransfer,
                     request_deserializer=interbank_dot_v1_dot_bank__statement__pb2.ResolveTransferRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_bank__statement__pb2.ResolveTransferResponse.SerializeToString,
+            ),
+            'ResolveTransfers': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResolveTransfers,
+                    request_deserializer=interbank_dot_v1_dot_bank__statement__pb2.ResolveTransfersRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_bank__statement__pb2.ResolveTransfersResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -253,6 +280,33 @@ class BankStatementService(object):
             '/interbank.v1.BankStatementService/ResolveTransfer',
             interbank_dot_v1_dot_bank__statement__pb2.ResolveTransferRequest.SerializeToString,
             interbank_dot_v1_dot_bank__statement__pb2.ResolveTransferResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ResolveTransfers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.BankStatementService/ResolveTransfers',
+            interbank_dot_v1_dot_bank__statement__pb2.ResolveTransfersRequest.SerializeToString,
+            interbank_dot_v1_dot_bank__statement__pb2.ResolveTransfersResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -89,7 +89,23 @@ _BankStatementServiceResolveTransferType = typing_extensions.TypeVar(
     ],
 )
 
-class BankStatementServiceStub(typing.Generic[_BankStatementServicePreviewStatementType, _BankStatementServiceImportStatementType, _BankStatementServiceListUnmatchedTransfersType, _BankStatementServiceResolveTransferType]):
+_BankStatementServiceResolveTransfersType = typing_extensions.TypeVar(
+    '_BankStatementServiceResolveTransfersType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.bank_statement_pb2.ResolveTransfersRequest,
+        interbank.v1.bank_statement_pb2.ResolveTransfersResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.bank_statement_pb2.ResolveTransfersRequest,
+        interbank.v1.bank_statement_pb2.ResolveTransfersResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.bank_statement_pb2.ResolveTransfersRequest,
+        interbank.v1.bank_statement_pb2.ResolveTransfersResponse,
+    ],
+)
+
+class BankStatementServiceStub(typing.Generic[_BankStatementServicePreviewStatementType, _BankStatementServiceImportStatementType, _BankStatementServiceListUnmatchedTransfersType, _BankStatementServiceResolveTransferType, _BankStatementServiceResolveTransfersType]):
     """Turns the transfers on the statement of a real bank account into deposits. The gateway serves it.
 
     The gateway records every booked entry, and an import must lead from the recorded balance to the statement's
@@ -115,6 +131,10 @@ class BankStatementServiceStub(typing.Generic[_BankStatementServicePreviewStatem
             interbank.v1.bank_statement_pb2.ResolveTransferRequest,
             interbank.v1.bank_statement_pb2.ResolveTransferResponse,
         ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.bank_statement_pb2.ResolveTransfersRequest,
+            interbank.v1.bank_statement_pb2.ResolveTransfersResponse,
+        ],
     ], channel: grpc.Channel) -> None: ...
 
     @typing.overload
@@ -135,6 +155,10 @@ class BankStatementServiceStub(typing.Generic[_BankStatementServicePreviewStatem
             interbank.v1.bank_statement_pb2.ResolveTransferRequest,
             interbank.v1.bank_statement_pb2.ResolveTransferResponse,
         ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.bank_statement_pb2.ResolveTransfersRequest,
+            interbank.v1.bank_statement_pb2.ResolveTransfersResponse,
+        ],
     ], channel: grpc.aio.Channel) -> None: ...
 
     PreviewStatement: _BankStatementServicePreviewStatementType
@@ -146,7 +170,8 @@ class BankStatementServiceStub(typing.Generic[_BankStatementServicePreviewStatem
     """
 
     ImportStatement: _BankStatementServiceImportStatementType
-    """Records the new entries of a statement, and deposits the credits that name an account.
+    """Records the new entries of a statement, and deposits the matched credits that name an account. It never credits
+    a transfer that was declined, or that an earlier import has left to the staff.
 
     Errors:
 
@@ -171,6 +196,19 @@ class BankStatementServiceStub(typing.Generic[_BankStatementServicePreviewStatem
     - `UNAVAILABLE`: the bank is unavailable. Repeat the request.
     """
 
+    ResolveTransfers: _BankStatementServiceResolveTransfersType
+    """Credits several unmatched transfers to the accounts with which they are listed, or dismisses several entries.
+    Every entry is checked before any of them changes.
+
+    Errors:
+
+    - `NOT_FOUND`: one of the transfers is not recorded.
+    - `INVALID_ARGUMENT`: a field is invalid.
+    - `FAILED_PRECONDITION`: an entry was already resolved in another way or needs `ResolveTransfer`, as a possible
+      duplicate does, or the request is waiting for a second operator (see `ProposalService`).
+    - `UNAVAILABLE`: the bank is unavailable. Repeat the request.
+    """
+
 BankStatementServiceAsyncStub: typing_extensions.TypeAlias = BankStatementServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.bank_statement_pb2.PreviewStatementRequest,
@@ -187,6 +225,10 @@ BankStatementServiceAsyncStub: typing_extensions.TypeAlias = BankStatementServic
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.bank_statement_pb2.ResolveTransferRequest,
         interbank.v1.bank_statement_pb2.ResolveTransferResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.bank_statement_pb2.ResolveTransfersRequest,
+        interbank.v1.bank_statement_pb2.ResolveTransfersResponse,
     ],
 ]
 
@@ -217,7 +259,8 @@ class BankStatementServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.bank_statement_pb2.ImportStatementRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.bank_statement_pb2.ImportStatementResponse, collections.abc.Awaitable[interbank.v1.bank_statement_pb2.ImportStatementResponse]]:
-        """Records the new entries of a statement, and deposits the credits that name an account.
+        """Records the new entries of a statement, and deposits the matched credits that name an account. It never credits
+        a transfer that was declined, or that an earlier import has left to the staff.
 
         Errors:
 
@@ -249,6 +292,24 @@ class BankStatementServiceServicer(metaclass=abc.ABCMeta):
         - `INVALID_ARGUMENT`: a field is invalid, or the account is not at the bank that received the transfer.
         - `FAILED_PRECONDITION`: the transfer was already resolved in another way, or the request is waiting for a
           second operator (see `ProposalService`).
+        - `UNAVAILABLE`: the bank is unavailable. Repeat the request.
+        """
+
+    @abc.abstractmethod
+    def ResolveTransfers(
+        self,
+        request: interbank.v1.bank_statement_pb2.ResolveTransfersRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.bank_statement_pb2.ResolveTransfersResponse, collections.abc.Awaitable[interbank.v1.bank_statement_pb2.ResolveTransfersResponse]]:
+        """Credits several unmatched transfers to the accounts with which they are listed, or dismisses several entries.
+        Every entry is checked before any of them changes.
+
+        Errors:
+
+        - `NOT_FOUND`: one of the transfers is not recorded.
+        - `INVALID_ARGUMENT`: a field is invalid.
+        - `FAILED_PRECONDITION`: an entry was already resolved in another way or needs `ResolveTransfer`, as a possible
+          duplicate does, or the request is waiting for a second operator (see `ProposalService`).
         - `UNAVAILABLE`: the bank is unavailable. Repeat the request.
         """
 

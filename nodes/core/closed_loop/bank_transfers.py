@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from enum import IntEnum
 from hashlib import sha256
 from itertools import count
+from typing import NamedTuple
 
 from msgspec import json
 from msgspec.structs import replace
@@ -20,6 +21,8 @@ from nodes.core.models import Decision, Record
 
 ENTRIES_MAX = 5000
 """The most entries in one upload."""
+DEBIT_TEXT_DAYS = 90
+"""The days after its booking for which a debit keeps its text, so that staff can explain its month."""
 
 _NO_BANK_REFERENCE = "notprovided", "nonref"
 
@@ -45,6 +48,7 @@ class State(IntEnum):
     PAYOUT_DIVERTED = 16
     PAYOUT_PAID_TWICE = 17
     PAYOUT_MISMATCH = 18
+    LISTED = 19
     ALREADY_RECORDED = 20
 
 
@@ -61,6 +65,13 @@ class Disposition(IntEnum):
     OWN_MONEY = 2
     SENT_BACK = 3
     DEPOSITED_BY_HAND = 4
+
+
+class Answer(NamedTuple):
+    """What staff said about an entry when they dismissed it, or when they corrected that."""
+
+    at_us: int
+    disposition: Disposition
 
 
 class StatementEntry(Record, frozen=True):
@@ -120,7 +131,7 @@ class BankTransfer(Record, frozen=True):
     text: str = ""
     """Personal data, like ``counterparty``. Both are stored only while staff need them to resolve the transfer.
 
-    An ordinary debit keeps its text, which the bank or the staff wrote, so that the reconciliation can show it.
+    An ordinary debit keeps its text for the reconciliation. No debit keeps either beyond `DEBIT_TEXT_DAYS`.
     """
     counterparty: str = ""
     is_counted: bool = False
@@ -142,6 +153,28 @@ class BankTransfer(Record, frozen=True):
     has_counterparty_iban: bool = False
     batch_id: str = ""
     """Shared by the transfers that the bank booked as one entry (`nodes.core.closed_loop.batch_bookings`)."""
+    is_listed: bool = False
+    """True once a credit has been left to staff. They may have sent its money back, so no import credits it."""
+    dismissals: str = ""
+    """The text form of `answers`. It is empty for the dismissals of release 3.2 and earlier."""
+
+    @property
+    def answers(self) -> list[Answer]:
+        """The dismissal, and then each correction of its answer. It is empty unless their times are known."""
+        pairs = (text.split(":") for text in self.dismissals.split()) if self.is_dismissed else ()
+        return [Answer(int(at_us), Disposition(int(disposition))) for at_us, disposition in pairs]
+
+    def with_answers(self, answers: Sequence[Answer]) -> "BankTransfer":
+        """Return the record as it is after these answers. Without any, it is not dismissed."""
+        dismissals = " ".join(f"{answer.at_us}:{answer.disposition:d}" for answer in answers)
+        disposition = answers[-1].disposition if answers else Disposition.UNSPECIFIED
+        return replace(self, is_dismissed=bool(answers), disposition=disposition, dismissals=dismissals)
+
+    def dismiss(self, at_us: int, disposition: Disposition = Disposition.UNSPECIFIED) -> "BankTransfer":
+        """Return the dismissed record. If it is already dismissed, a new ``disposition`` is a correction."""
+        if self.is_dismissed and disposition in (Disposition.UNSPECIFIED, self.disposition):
+            return self
+        return self.with_answers([*self.answers, Answer(at_us, disposition)])
 
     @property
     def signed_minor(self) -> int:
@@ -173,6 +206,8 @@ def state_of(transfer: BankTransfer, outcome: Decision | None) -> State:
         (outcome and not is_worth_repeating(outcome), State.DECLINED),
         (outcome and transfer.account and _is_assigned_elsewhere(transfer, outcome), State.DECLINED),
         (transfer.is_possible_duplicate, State.POSSIBLE_DUPLICATE),
+        (transfer.is_listed and outcome, State.DECLINED),
+        (transfer.is_listed and transfer.account, State.LISTED),
         (transfer.account, State.MATCHED),
     )
     return next((state for applies, state in states if applies), State.UNMATCHED)
@@ -184,8 +219,9 @@ def is_worth_repeating(deposit: Decision) -> bool:
 
 
 def may_retry(transfer: BankTransfer, decline: Decision) -> bool:
-    """Return whether a new import may credit a transfer whose latest deposit was declined."""
-    return state_of(transfer, None) is State.MATCHED and not _is_assigned_elsewhere(transfer, decline)
+    """Return whether only a declined deposit keeps a transfer from the account that its reference names."""
+    is_matched = state_of(transfer, None) in (State.MATCHED, State.LISTED)
+    return is_matched and not _is_assigned_elsewhere(transfer, decline)
 
 
 def _is_assigned_elsewhere(transfer: BankTransfer, deposit: Decision) -> bool:

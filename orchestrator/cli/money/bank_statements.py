@@ -64,12 +64,12 @@ def deposit_statement(
 
     FILES are camt.053 or camt.052 files, or ZIP files of them, for the real account whose IBAN a bank has in
     cluster.yaml. They must lead from the recorded balance to their closing balance. Each transfer is credited
-    once, so statements may overlap, and you can repeat the command after an interruption, or after removing the
-    cause of a decline. Staff resolve the unmatched transfers in the console, under Top-ups.
+    once, so statements may overlap, and you can repeat the command after an interruption. It never credits a
+    transfer that was declined or left unmatched before. Staff resolve those in the console, under Top-ups.
 
     The exit code is 1 if a file is unreadable or the statement is refused, and nothing is imported then. It is 3
     if the statement has a transfer that staff must still resolve, or lacks an entry that an earlier statement had
-    for the same dates. Otherwise it is 0, even if nothing was new.
+    for the same dates and that no correction explains. Otherwise it is 0, even if nothing was new.
 
     \b
     Examples:
@@ -94,7 +94,7 @@ def deposit_statement(
         if preview.HasField("refusal"):
             _refuse(preview.refusal, output, config.currency)
         _show_preview(preview, before, config.currency)
-        if (preview.has_news or before.due or earlier_cash_minor is not None) and not dry_run:
+        if (preview.has_news or earlier_cash_minor is not None) and not dry_run:
             if not yes:
                 ask("Import the statement?")
             request = request_import(query.statement, preview.transfers, query.correction if correct else None)
@@ -103,7 +103,8 @@ def deposit_statement(
                 request.earlier_cash_minor = earlier_cash_minor
             after = _import(gateway, request, query, len(before.due))
     _report(before, after, preview.missing, output, config.currency)
-    sys.exit(DECLINED if (after.unmatched or after.to_dismiss or preview.missing) and not dry_run else OK)
+    needs_staff = after.unmatched or after.to_dismiss or preview.lacks_unexplained_entry
+    sys.exit(DECLINED if needs_staff and not dry_run else OK)
 
 
 def _parse(text: str | None, parse: Callable[[str, str], int], currency: str, option: str) -> int | None:
@@ -149,7 +150,7 @@ def _refuse(refusal: "StatementRefusal", output: str, currency: str) -> NoReturn
 
 
 def _show_preview(preview: "PreviewStatementResponse", groups: "Transfers", currency: str) -> None:
-    from nodes.bank_statements.transfers import describe_early, describe_payout_faults, describe_retries
+    from nodes.bank_statements.transfers import describe_early, describe_payout_faults
 
     if preview.starts_account:
         click.echo("this import starts the account, so earlier days cannot be imported afterwards", err=True)
@@ -159,8 +160,6 @@ def _show_preview(preview: "PreviewStatementResponse", groups: "Transfers", curr
         click.echo(f"WARNING: {faults}", err=True)
     if groups.early_minor:
         click.echo(describe_early(groups.early_minor, currency), err=True)
-    if groups.retried_minor:
-        click.echo(describe_retries(groups.retried_minor, currency), err=True)
 
 
 def _report(

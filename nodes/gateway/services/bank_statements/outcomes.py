@@ -6,7 +6,7 @@ Every function reads a page at a time, so that payments continue, and raises `Rp
 import asyncio
 import re
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date, datetime, tzinfo
 from functools import partial
@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from interbank.money import AMOUNT_MAX, PAYMENT_MAX
-from interbank.names import format_transaction_id, split_account
+from interbank.money import AMOUNT_MAX
+from interbank.names import format_transaction_id
 from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1.payment_pb2 import DeclineReason
 from nodes.core.closed_loop.bank_transfers import (
@@ -41,10 +41,15 @@ from nodes.core.closed_loop.statements import (
     plan_import,
 )
 from nodes.core.closed_loop.top_up import find_references, guess_references, reference_of
+from nodes.core.closed_loop.transfer_resolutions import (
+    is_depositable,
+    may_credit_with_others,
+    may_dismiss_with_others,
+)
 from nodes.core.models import Decision, Reason
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.fields import check_field, parse_reason
+from nodes.gateway.fields import check_field
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.bank_statements.codec import (
     account_to_proto,
@@ -57,8 +62,7 @@ from nodes.gateway.services.bank_statements.codec import (
 from nodes.gateway.services.bank_statements.payouts import Marks, find_marks
 from nodes.gateway.services.bulk_funding.attempts import load_outcomes
 from nodes.gateway.services.bulk_funding.preview import read_bank
-from nodes.gateway.services.proposals.action import current_approval
-from nodes.rpc.errors import FailedPrecondition, NotFound, Unavailable
+from nodes.rpc.errors import FailedPrecondition, Unavailable
 from nodes.storage.copy import pages
 
 ID_PATTERN = "[0-9a-f]{32}"
@@ -68,6 +72,9 @@ _PAGE = 250
 _HOLDERS_PAGE = 1000
 _REVERSAL_DAYS = 60
 """The most days between a credit and a reversal that is paired with it."""
+_RECALL_DAYS = 400
+"""A payer's bank can ask for a SEPA transfer back for 13 months."""
+_RECALLED_MAX = 10
 _COMPARER = ThreadPoolExecutor(1)
 """A comparison can take quadratic time and cannot be cancelled, so only one at a time competes with payments."""
 
@@ -82,18 +89,28 @@ class Item(NamedTuple):
     """The committed deposit, or else the latest decline."""
     stored: BankTransfer | None = None
     """The transfer's record in the database, if it has one."""
+    recalled_account: str = ""
+    """For a recorded reversal, the account that received the deposit of its credit, if both are known."""
 
     @property
     def account(self) -> str:
         """The ``account`` of a `BankTransfer` in bank_statement.proto."""
         if self.outcome and self.state in (State.CREDITED, State.DECLINED):
             return account_of(self.outcome.transaction)
-        is_known = self.stored or self.state is State.MATCHED or (self.transfer and self.transfer.payout_state)
-        return self.transfer.account if self.transfer and is_known else ""
+        if not self.transfer:
+            return ""
+        is_known = self.stored or self.state in (State.MATCHED, State.LISTED) or self.transfer.payout_state
+        return self.recalled_account or (self.transfer.account if is_known else "")
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the entry is still to be credited, or waits for staff."""
+        is_settled = self.state in (State.CREDITED, State.DISMISSED, *DEBIT_STATES)
+        return self.transfer is not None and self.transfer.is_open and not is_settled
 
     @property
     def is_creditable(self) -> bool:
-        """Whether an import may credit `account`, for the first time or after a decline."""
+        """Whether `account` is the one that the reference names, and nothing but a decline is in the way."""
         if self.transfer and self.outcome and self.state is State.DECLINED:
             return may_retry(self.transfer, self.outcome)
         return self.state is State.MATCHED
@@ -118,13 +135,19 @@ class Assessment(NamedTuple):
 
     @property
     def has_news(self) -> bool:
-        """Whether an import would record an entry or a correction, or change the account."""
-        is_new = (
-            not item.stored or (item.stored.is_counted, item.stored.is_reversal) != (it.is_counted, it.is_reversal)
-            for item in self.items
-            if (it := item.transfer)
+        """Whether an import would order a deposit, record an entry or a correction, or change the account."""
+        return self.plan.account != self.before or any(
+            (self.plan.corrections, *self.marks, *map(_is_news, self.items))
         )
-        return self.plan.account != self.before or any((self.plan.corrections, *self.marks, *is_new))
+
+
+def _is_news(item: Item) -> bool:
+    transfer, stored = item.transfer, item.stored
+    if transfer is None or stored is None:
+        return transfer is not None
+    has_gained_account = item.state is State.LISTED and not stored.account
+    has_changed = (stored.is_counted, stored.is_reversal) != (transfer.is_counted, transfer.is_reversal)
+    return item.state is State.MATCHED or has_gained_account or has_changed
 
 
 async def assess(
@@ -286,21 +309,26 @@ async def match(
         if item.transfer
         and item.state not in (State.CREDITED, State.DISMISSED)
         and (item.transfer.is_credit or item.transfer.is_reversal)
-        and _is_depositable(item.transfer)
+        and is_depositable(item.transfer)
     }
     references = {transfer.reference for transfer in waiting.values() if transfer.reference}
     accounts = await _find_accounts(engine, assessment.statement.bank, references)
     for index, transfer in waiting.items():
-        item, matched = assessment.items[index], replace(transfer, account=accounts.get(transfer.reference, ""))
+        item = assessment.items[index]
+        # Release 3.2 did not mark the transfers that it had listed for lack of an account.
+        is_listed = transfer.is_listed or bool(item.stored and transfer.is_credit and not item.stored.account)
+        matched = replace(transfer, account=accounts.get(transfer.reference, ""), is_listed=is_listed)
         assessment.items[index] = item.updated(matched, item.outcome)
     return assessment
 
 
-async def match_import(engine: PaymentEngine, request: pb.ImportStatementRequest) -> tuple[Assessment, list[Item]]:
+async def match_import(
+    engine: PaymentEngine, request: pb.ImportStatementRequest, *, is_stored: bool
+) -> tuple[Assessment, list[Item]]:
     """Like `match`, but raise its refusal, check the request's accounts, and also return the items to credit."""
     check_actor(request.actor)
     check_field("earlier_cash_minor", 0 <= request.earlier_cash_minor <= AMOUNT_MAX, f"must be 0 to {AMOUNT_MAX}")
-    order, is_stored = parse_correction(request, request.actor), current_approval.get() is not None
+    order = parse_correction(request, request.actor)
     assessment, due = await match(engine, request.statement, order, is_stored=is_stored), []
     if refusal := assessment.plan.refusal:
         raise FailedPrecondition(refusal.message)
@@ -315,14 +343,14 @@ async def match_import(engine: PaymentEngine, request: pb.ImportStatementRequest
             check_field(
                 f"statement.entries[{index}].account", is_named, "must be the one that the reference names"
             )
-        if item.is_creditable and entry.account == item.account:
+        if item.state is State.MATCHED and entry.account == item.account:
             due.append(item)
     return assessment, due
 
 
 async def predict_declines(engine: PaymentEngine, bank: str, items: Sequence[Item]) -> dict[str, Reason]:
-    """Return why the bank would now decline some of the creditable items, by ID. A bank that is down has none."""
-    due = {item.transfer.id: item for item in items if item.transfer and item.is_creditable}
+    """Return why the bank would now decline some of the matched items, by ID. A bank that is down has none."""
+    due = {item.transfer.id: item for item in items if item.transfer and item.state is State.MATCHED}
     if not due:
         return {}
     try:
@@ -349,10 +377,6 @@ async def read_items(engine: PaymentEngine, transfers: Sequence[BankTransfer]) -
         return await _load_items(state, page)
 
     return [item for page in pages(transfers, _PAGE) for item in await engine.read(partial(read, page))]
-
-
-def _is_depositable(transfer: BankTransfer) -> bool:
-    return not (transfer.is_foreign or transfer.payout_state) and 0 < transfer.amount_minor <= PAYMENT_MAX
 
 
 async def read_entries(engine: PaymentEngine, iban: str, first: str) -> dict[str, BankTransfer]:
@@ -401,22 +425,48 @@ async def read_outcomes(engine: PaymentEngine, transfers: Sequence[BankTransfer]
 
 
 async def _load_items(state: ReadState, transfers: Sequence[BankTransfer]) -> list[Item]:
-    outcomes = await load_outcomes(state.store, [transfer.row_id for transfer in transfers])
-    return [
-        Item(entry_of(transfer), transfer, state_of(transfer, outcome), outcome, transfer)
-        for transfer in transfers
-        for outcome in [outcomes.get(transfer.row_id)]
-    ]
+    credit_ids = {transfer.credit_id for transfer in transfers if transfer.credit_id}
+    reversed_credits = await state.store.tables.bank_transfers.load_many(credit_ids) if credit_ids else []
+    outcomes = await load_outcomes(state.store, [transfer.row_id for transfer in (*transfers, *reversed_credits)])
+    recalled = {credit.id: outcomes.get(credit.row_id) for credit in reversed_credits}
+    items = []
+    for transfer in transfers:
+        outcome = outcomes.get(transfer.row_id)
+        item = Item(entry_of(transfer), transfer, state_of(transfer, outcome), outcome, transfer)
+        items.append(item._replace(recalled_account=_credited_account(recalled.get(transfer.credit_id))))
+    return items
 
 
-async def find_item(engine: PaymentEngine, transfer_id: str) -> Item | None:
-    """Return the recorded transfer with this ID, or None."""
+def _credited_account(outcome: Decision | None) -> str:
+    return account_of(outcome.transaction) if outcome and outcome.is_committed else ""
+
+
+async def find_items(engine: PaymentEngine, transfer_ids: Iterable[str]) -> dict[str, Item]:
+    """Return those of some transfers that are recorded, by ID."""
+
+    async def read(page: list[str], state: ReadState) -> list[Item]:
+        return await _load_items(state, await state.store.tables.bank_transfers.load_many(page))
+
+    wanted = {transfer_id for transfer_id in transfer_ids if re.fullmatch(ID_PATTERN, transfer_id)}
+    items = [item for page in pages([*wanted], _PAGE) for item in await engine.read(partial(read, page))]
+    return {item.transfer.id: item for item in items if item.transfer}
+
+
+async def find_recalled(engine: PaymentEngine, reversal: BankTransfer) -> list[Item]:
+    """Return the credit that a debit takes back or, if that is not known, the deposited credits that it may.
+
+    A credited transfer keeps no name, so only the amount may connect a reversal with one that staff assigned.
+    """
 
     async def read(state: ReadState) -> list[Item]:
-        transfer = await state.store.tables.bank_transfers.load(transfer_id)
-        return await _load_items(state, [transfer] if transfer else [])
+        reader = state.store.tables.bank_transfers
+        if reversal.credit_id:
+            return await _load_items(state, await reader.load_many([reversal.credit_id]))
+        first_date = add_days(reversal.booking_date, -_RECALL_DAYS)
+        return await _load_items(state, await reader.read_recallable(reversal, first_date, _RECALLED_MAX))
 
-    return next(iter(await engine.read(read)), None) if re.fullmatch(ID_PATTERN, transfer_id) else None
+    is_recall = reversal.is_reversal and not (reversal.is_credit or reversal.is_foreign)
+    return await engine.read(read) if is_recall else []
 
 
 async def page_open_items(
@@ -436,42 +486,6 @@ def position_of(item: Item) -> tuple[str, str]:
     """Return the place of a recorded transfer in the unmatched list."""
     assert item.transfer is not None
     return item.transfer.booking_date, item.transfer.id
-
-
-async def check_resolution(engine: PaymentEngine, request: pb.ResolveTransferRequest) -> tuple[Item, str]:
-    """Return the transfer to resolve, and the canonical account to credit, which is empty for a dismissal.
-
-    The transfer may already have been resolved in the requested way, but not in another way.
-    """
-    check_actor(request.actor)
-    parse_reason(request.reason)
-    item, account = await find_item(engine, request.id), ""
-    if item is None or (transfer := item.transfer) is None:
-        raise NotFound("no imported statement contains this transfer")
-    if item.state in DEBIT_STATES:
-        raise FailedPrecondition("this entry is a debit, which needs no decision")
-    if item.state is State.PAYOUT_RETURNED:
-        raise FailedPrecondition("this entry is a payout that has come back: resolve it under Payouts")
-    if request.disposition:
-        is_valid = (
-            request.disposition in pb.TransferDisposition.values() and transfer.is_credit and not request.account
-        )
-        check_field("disposition", is_valid, "must be a known value, and set only to dismiss a credit")
-    if request.account:
-        user, bank = split_account(request.account) or ("", "")
-        owners = await engine.read(lambda state: state.store.registry.load_users([user]))
-        exists = bank == transfer.bank and user in owners and bool(owners[user].account_at(bank))
-        check_field("account", exists, f"must be an account at {transfer.bank}, which has received the transfer")
-        if transfer.is_reversal or not _is_depositable(transfer):
-            raise FailedPrecondition("this entry can never be credited: dismiss it once you have dealt with it")
-        if item.state is State.REVERSED and not request.despite_reversal:
-            raise FailedPrecondition("a reversal has taken this transfer back: open it again under Top-ups")
-        account = f"{user}@{bank}"
-    if item.state is State.CREDITED and item.account != account:
-        raise FailedPrecondition(f"this transfer has already been credited to {item.account}")
-    if item.state is State.DISMISSED and account:
-        raise FailedPrecondition("this transfer has already been dismissed")
-    return item, account
 
 
 # -- responses ------------------------------------------------------------------
@@ -511,7 +525,14 @@ def _encode_item(item: Item, name: str, bank: str) -> pb.BankTransfer:
         is_recorded=item.stored is not None,
         payout_reference=item.transfer.payout_reference if item.transfer else "",
         disposition=pb.TransferDisposition.ValueType(item.transfer.disposition if item.transfer else 0),
+        is_open=item.is_open,
     )
+    if transfer := item.stored:
+        message.credit_id = transfer.credit_id
+        message.can_credit_with_others = may_credit_with_others(transfer, item.state)
+        message.can_dismiss_with_others = may_dismiss_with_others(transfer, item.state)
+        if answers := transfer.answers:
+            message.dismissed_at.FromMicroseconds(answers[0].at_us)
     if item.outcome and item.state is State.CREDITED:
         message.transaction_id = format_transaction_id(*item.outcome.transaction.key)
     elif item.outcome and item.state is State.DECLINED:

@@ -4,8 +4,8 @@ An import records its entries, the account, any correction and the marks of payo
 the deposits, and last closes the records of the credited transfers. Wherever it stops, each recorded credit
 therefore has a deposit or is in the unmatched list.
 
-An import also retries the declined deposits whose accounts it names. The `Funder` limits a proposal to the
-declines that preceded it, so finishing a proposal never retries a decline that its approver has not seen.
+An import credits only the transfers that nobody has had a reason to touch: the new ones, and those whose deposits
+were interrupted. Staff may have sent any other transfer back, so only staff can credit it.
 """
 
 import asyncio
@@ -20,22 +20,23 @@ from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1 import bank_statement_pb2_grpc
 from interbank.v1.payment_pb2 import DeclineReason
 from nodes.core.closed_loop import top_up
-from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition, State, is_worth_repeating
+from nodes.core.closed_loop.bank_transfers import BankTransfer, State, is_worth_repeating
 from nodes.core.closed_loop.batches import Row
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.models import Kind
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field
 from nodes.gateway.logs.audit_log import PaymentAuditLog
-from nodes.gateway.services.bank_statements import actions
 from nodes.gateway.services.bank_statements.codec import parse_correction, shorten
+from nodes.gateway.services.bank_statements.erasure import last_erasable_date
+from nodes.gateway.services.bank_statements.import_action import IMPORT_STATEMENT
 from nodes.gateway.services.bank_statements.outcomes import (
     ID_PATTERN,
     MISSING_MAX,
     Item,
-    check_resolution,
     encode_items,
-    find_item,
+    find_items,
+    find_recalled,
     list_accounts,
     match,
     match_import,
@@ -47,16 +48,19 @@ from nodes.gateway.services.bank_statements.outcomes import (
     read_outcomes,
 )
 from nodes.gateway.services.bank_statements.payouts import Marks, match_recorded_entries
+from nodes.gateway.services.bank_statements.resolution_action import RESOLVE_TRANSFER, RESOLVE_TRANSFERS
+from nodes.gateway.services.bank_statements.resolutions import Choice, Request, check_resolution, reopen_reversals
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payments.submitter import actor_of
-from nodes.gateway.services.proposals.action import runs
+from nodes.gateway.services.proposals.action import current_approval, runs
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import RETRY_AFTER_S, RpcError, Unavailable
 from nodes.storage.copy import pages
 from nodes.storage.gateway_tables import save_bank_transfers
 
 _NO_MARKS = Marks()
-_PAGE_SIZE_MAX = 100
+_PAGE_SIZE = 100
+_PAGE_SIZE_MAX = 1000
 _PAGE_TOKEN = re.compile(f"([0-9-]{{10}})_({ID_PATTERN})")
 
 
@@ -87,29 +91,28 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
         bank, plan = found.statement.bank, found.plan
         transfers = await encode_items(self._engine, found.items, bank)
         declines = await predict_declines(self._engine, bank, found.items)
-        for item, transfer in zip(found.items, transfers, strict=True):
+        for transfer in transfers:
             if transfer.id in declines:
                 transfer.reason = DeclineReason.ValueType(declines[transfer.id])
-            elif item.is_creditable and item.state is State.DECLINED:
-                transfer.state, transfer.is_retry = pb.BANK_TRANSFER_STATE_MATCHED, True
-                transfer.ClearField("reason")
-        missing = await encode_items(self._engine, await read_items(self._engine, plan.missing[:MISSING_MAX]))
+        missing, iban = await read_items(self._engine, plan.missing[:MISSING_MAX]), found.statement.iban
+        corrections = await self._engine.read(lambda state: state.store.tables.real_accounts.corrections(iban))
         return pb.PreviewStatementResponse(
             transfers=transfers,
-            missing=missing,
+            missing=await encode_items(self._engine, missing),
+            lacks_unexplained_entry=any(_is_unexplained(item, corrections) for item in missing),
             refusal=pb.StatementRefusal(**plan.refusal._asdict()) if plan.refusal else None,
             has_news=found.has_news,
             starts_account=bool(plan.account and not found.before),
         )
 
-    @runs(actions.IMPORT_STATEMENT)
+    @runs(IMPORT_STATEMENT)
     async def ImportStatement(
         self, request: pb.ImportStatementRequest, context: Context
     ) -> pb.ImportStatementResponse:
         """Record a statement's entries, and credit those whose accounts the request names."""
         request.actor = actor_of(current_caller(), request.actor)
         async with self._exclusively():
-            found, due = await match_import(self._engine, request)
+            found, due = await match_import(self._engine, request, is_stored=current_approval.get() is not None)
             iban, account = found.statement.iban, found.plan.account
             about: dict[str, object] = {"entries": len(found.items), "deposits": len(due)}
             if found.plan.faults:
@@ -143,16 +146,22 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
     async def ListUnmatchedTransfers(
         self, request: pb.ListUnmatchedTransfersRequest, context: Context
     ) -> pb.ListUnmatchedTransfersResponse:
-        """Return a page of the unresolved transfers, or the one transfer with an ID."""
+        """Return a page of the unresolved transfers, or the transfers with some IDs."""
         accounts = await self._engine.read(list_accounts)
-        if request.id:
-            item = await find_item(self._engine, request.id)
+        if request.id or request.ids:
+            check_field("ids", len(request.ids) <= _PAGE_SIZE_MAX, f"must be at most {_PAGE_SIZE_MAX:,}")
+            chosen = await find_items(self._engine, [request.id, *request.ids])
+            single = chosen[request.id].transfer if request.id in chosen else None
             return pb.ListUnmatchedTransfersResponse(
-                transfers=await encode_items(self._engine, [item] if item else []), accounts=accounts
+                transfers=await encode_items(self._engine, sorted(chosen.values(), key=position_of)),
+                accounts=accounts,
+                recalled=await encode_items(
+                    self._engine, await find_recalled(self._engine, single) if single else []
+                ),
             )
         token = _PAGE_TOKEN.fullmatch(request.page_token)
         check_field("page_token", bool(token) or not request.page_token, "must be the previous next_page_token")
-        size, items = min(request.page_size or _PAGE_SIZE_MAX, _PAGE_SIZE_MAX), list[Item]()
+        size, items = min(request.page_size or _PAGE_SIZE, _PAGE_SIZE_MAX), list[Item]()
         async with aclosing(page_open_items(self._engine, (token[1], token[2]) if token else ("", ""))) as found:
             async for page in found:
                 items += [item for item in page if item.state is not State.CREDITED]
@@ -164,29 +173,49 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             accounts=accounts,
         )
 
-    @runs(actions.RESOLVE_TRANSFER)
+    @runs(RESOLVE_TRANSFER)
     async def ResolveTransfer(
         self, request: pb.ResolveTransferRequest, context: Context
     ) -> pb.ResolveTransferResponse:
         """Credit a recorded transfer to an account, or dismiss it."""
+        [transfer] = await encode_items(self._engine, await self._resolve(request))
+        return pb.ResolveTransferResponse(transfer=transfer)
+
+    @runs(RESOLVE_TRANSFERS)
+    async def ResolveTransfers(
+        self, request: pb.ResolveTransfersRequest, context: Context
+    ) -> pb.ResolveTransfersResponse:
+        """Credit several recorded transfers to their listed accounts, or dismiss them."""
+        declined = [item for item in await self._resolve(request) if item.state is State.DECLINED]
+        return pb.ResolveTransfersResponse(declined=await encode_items(self._engine, declined))
+
+    async def _resolve(self, request: Request) -> list[Item]:
+        """Carry out a request's choices, and return its items as they are afterwards."""
         request.actor = actor_of(current_caller(), request.actor)
         async with self._exclusively():
-            item, account = await check_resolution(self._engine, request)
-            transfer = item.transfer
-            assert transfer is not None
-            about = {"transfer": transfer.id, "account": account, "actor": request.actor, "reason": request.reason}
-            about |= {"disposition": Disposition(request.disposition).name} if request.disposition else {}
-            self._audit.record(current_caller(), "assign_transfer" if account else "dismiss_transfer", **about)
-            if account:
-                await self._deposit([(transfer, account)], request.actor)
-            else:
-                disposition = Disposition(request.disposition or transfer.disposition)
-                item = item.updated(replace(transfer, is_dismissed=True, disposition=disposition), item.outcome)
-            items = await self._record_outcomes([item])
-        return pb.ResolveTransferResponse(transfer=(await encode_items(self._engine, items))[0])
+            choices = await check_resolution(self._engine, request)
+            for choice in choices:
+                self._audit_choice(choice, request)
+            if choices[0].account:
+                # This marks what release 3.2 has listed, which a failed attempt could otherwise make look matched.
+                items = await self._record([choice.item for choice in choices])
+                await self._deposit([(choice.transfer, choice.account) for choice in choices], request.actor)
+                return await self._record_outcomes(items)
+            reopened, now_us = await reopen_reversals(self._engine, choices), self._engine.clock.now_us()
+            items = [
+                it.item.updated(it.transfer.dismiss(now_us, it.disposition), it.item.outcome) for it in choices
+            ]
+            return await self._record(items, reopened)
+
+    def _audit_choice(self, choice: Choice, request: Request) -> None:
+        about = {"transfer": choice.transfer.id, "account": choice.account}
+        about |= {"actor": request.actor, "reason": request.reason}
+        if choice.disposition:
+            about["disposition"] = choice.disposition.name
+        self._audit.record(current_caller(), "assign_transfer" if choice.account else "dismiss_transfer", **about)
 
     async def retry_declined(self, transfers: Sequence[BankTransfer], actor: str, others: Iterable[str]) -> None:
-        """Credit those of some recorded transfers that an import could still credit to the same accounts.
+        """Credit those of some recorded transfers that only a decline keeps from the same accounts.
 
         ``others`` is as for `Funder.order`. Raises `RpcError`, as that does.
         """
@@ -249,21 +278,41 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
         marks: Marks = _NO_MARKS,
     ) -> list[Item]:
         """Store the new or changed transfers and the other records in one commit, and return the updated items."""
-        records = [_record_of(item) for item in items]
+        clock = self._engine.clock
+        erasable_date = last_erasable_date(clock.now_us()) if clock.is_trusted else ""
+        records = [_record_of(item, erasable_date) for item in items]
         changed = [record for item, record in zip(items, records, strict=True) if record and record != item.stored]
         if (changes := save_bank_transfers([*changed, *others], accounts, corrections)).rows or marks.payouts:
             await self._engine.query(partial(marks.commit, changes))
-        return [item._replace(stored=record) for item, record in zip(items, records, strict=True)]
+        return [item._replace(transfer=record, stored=record) for item, record in zip(items, records, strict=True)]
 
 
-def _record_of(item: Item) -> BankTransfer | None:
-    """Return what to store of an item, with the payer's name and text only if staff will need them."""
+def _record_of(item: Item, erasable_date: str) -> BankTransfer | None:
+    """Return what to store of an item. A debit that was booked by ``erasable_date`` keeps no text and no name."""
     if item.transfer is None:
         return None
+    record = _with_texts(item, item.transfer)
+    if not record.is_credit and record.booking_date <= erasable_date:
+        return replace(record, text="", counterparty="")
+    if record.is_credit and item.is_open and item.state is not State.MATCHED:
+        return replace(record, is_listed=True)
+    return record
+
+
+def _with_texts(item: Item, transfer: BankTransfer) -> BankTransfer:
+    """Return a transfer with the payer's name and text only if staff will need them."""
     if item.state in (State.CREDITED, State.DISMISSED, State.DEBIT):
-        return replace(item.transfer, text=shorten(item.transfer.text)).close(item.outcome)
-    if item.state is State.MATCHED or item.transfer.payout_state:  # The commit log would outlast their erasure.
-        return replace(item.transfer, text="", counterparty="")
-    if item.stored and (item.stored.text or item.stored.counterparty):  # They are an approver's evidence.
-        return replace(item.transfer, text=item.stored.text, counterparty=item.stored.counterparty)
-    return replace(item.transfer, text=shorten(item.entry.text), counterparty=shorten(item.entry.counterparty))
+        return replace(transfer, text=shorten(transfer.text)).close(item.outcome)
+    if item.state is State.MATCHED or transfer.payout_state:  # The commit log would outlast their erasure.
+        return replace(transfer, text="", counterparty="")
+    # The stored ones are an approver's evidence, and a debit's may have been erased.
+    if (stored := item.stored) and (stored.text or stored.counterparty or not stored.is_credit):
+        return replace(transfer, text=stored.text, counterparty=stored.counterparty)
+    return replace(transfer, text=shorten(item.entry.text), counterparty=shorten(item.entry.counterparty))
+
+
+def _is_unexplained(missing: Item, corrections: Iterable[Correction]) -> bool:
+    """Return whether no operator has dealt with a recorded entry that a statement lacks."""
+    day = missing.entry.booking_date
+    is_corrected = any(correction.since_date <= day <= correction.booking_date for correction in corrections)
+    return not is_corrected and missing.state is not State.DISMISSED

@@ -1,7 +1,7 @@
 """The leader's periodic task, which completes the leavers' claims, and erases what payouts no longer need.
 
 `nodes.core.closed_loop.payout_retention` says when. A user's name goes with her last payout if all of her accounts
-are closed.
+are closed. The task also erases the texts of old debits, which can name somebody who was paid by hand.
 """
 
 import asyncio
@@ -25,6 +25,7 @@ from nodes.core.closed_loop.payouts import (
 from nodes.core.users.registry import User
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.bank_statements.erasure import erase_debit_texts
 from nodes.gateway.services.users.claims import list_unrecorded, load_payouts, record_claims
 from nodes.gateway.services.users.offboarding import PAGE, erase_people
 from nodes.gateway.services.users.task_progress import read_balances
@@ -67,6 +68,7 @@ async def adopt_claims(engine: PaymentEngine) -> None:
 
 async def erase_due(engine: PaymentEngine, now_us: int) -> bool:
     """Erase everything that is due. Return False if something has to wait for a bank that is unavailable."""
+    await erase_debit_texts(engine, now_us)
     expired, is_complete, after = await engine.query(partial(_expire_plans, now_us)), True, ""
     while page := await engine.query(partial(_read_unerased, after)):
         after = page[-1].id

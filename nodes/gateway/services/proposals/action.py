@@ -121,6 +121,11 @@ class Action(Generic[Request]):
     """Names what a request changes, such as "the user bob", or is empty. The request may be invalid."""
     describe: Callable[[Request, Scope], Awaitable[Description]]
     """Refuses whatever the RPC would refuse, before another operator is asked, and describes the rest."""
+    restate: Callable[[Request, PaymentEngine], Awaitable[Description]] | None = None
+    """Describes what is left of a waiting request, if other calls can do a part of it. A refusal cancels it.
+
+    The approver may have read an earlier description, so what is left must never grow.
+    """
     effect: Callable[[Request], object] = lambda _: None
     """Two proposals with the same subject and an equal effect are shown as possible duplicates."""
     outdates_proposals: Callable[[Request], bool] = lambda _: True

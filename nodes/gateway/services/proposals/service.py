@@ -41,6 +41,7 @@ from nodes.gateway.registry.people import find_user
 from nodes.gateway.services.proposals.action import (
     Action,
     Approval,
+    Detail,
     PersonalDetail,
     Scope,
     WarningDetail,
@@ -140,6 +141,10 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         finally:
             is_admitted_as_repeat.reset(token)
         await self._store.cancel_about(subject, call.authenticated_caller)
+        if action.restate:  # It may have done a part of the others, whose titles the list of proposals shows.
+            with suppress(RpcError):
+                for held in await self._store.query(self._list):
+                    await self._restate(held)
         return response
 
     async def _propose(self, action: Action[Any], request: Message, scope: Scope) -> pb.Proposal:
@@ -149,11 +154,9 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         # Before the description, so that a change between the two cancels the proposal.
         premises = digest_premises(await action.premises(request, self._engine, self._access))
         title, details, user, fields = await action.describe(request, scope)
-        proposal, effects = fields or pb.Proposal(), []
-        proposal.title = title
-        for detail in details:
-            proposal.details.add(label=detail[0], text=detail[1], is_warning=isinstance(detail, WarningDetail))
-            effects.append(detail[0] if isinstance(detail, PersonalDetail) else ": ".join(detail))
+        proposal = fields or pb.Proposal()
+        _set_description(proposal, title, details)
+        effects = [detail[0] if isinstance(detail, PersonalDetail) else ": ".join(detail) for detail in details]
         origin = Origin(caller.identity, caller.thumbprint, caller.principal.token_id, caller.host)
         basis = basis_of(user) if user else None
         held = Held(proposal, scope.call.method, action, request, origin, basis, proposed_after=proposed_after)
@@ -178,6 +181,28 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
                 self._store.cancel(held, change)
             elif held.premises is None:
                 self._store.keep_premises(held, digest_premises(present))
+
+        await self._store.query(record)
+
+    async def _restate(self, held: Held) -> None:
+        """Make a waiting proposal show what is left of it. Raises `RpcError` if that is unknown."""
+        if not (held.is_waiting and held.action.restate):
+            return
+        try:
+            description, refusal = await held.action.restate(held.request, self._engine), ""
+        except _REFUSALS as error:
+            description, refusal = None, error.brief_message
+
+        async def record(_: GatewayState) -> None:
+            if not held.is_waiting:
+                return
+            if description is None:
+                self._store.cancel(held, refusal)
+                return
+            before = deepcopy(held.proposal)
+            _set_description(held.proposal, description.title, description.details)
+            if held.proposal != before:
+                self._store.update(held, pb.PROPOSAL_STATE_WAITING)
 
         await self._store.query(record)
 
@@ -246,6 +271,7 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         held = await self._store.query(partial(self._find, request.id))
         with suppress(RpcError):  # The acceptance checks again.
             await self._check_premises(held)
+            await self._restate(held)
         # The state is read first, so that a proposal never appears to have ended with steps that are out of date.
         proposal = await self._present(held, current_caller())
         token = shown_premises.set(held.premises)
@@ -260,7 +286,9 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
     ) -> pb.AcceptProposalResponse:
         """Start another operator's request if the proposal is open, and wait briefly for its result."""
         approver, principal, variables = current_caller(), current_principal(), copy_context()
-        await self._check_premises(await self._store.query(partial(self._find, request.id)))
+        found = await self._store.query(partial(self._find, request.id))
+        await self._check_premises(found)
+        await self._restate(found)
 
         # The query also starts the request, because it runs to its end even if this call is cancelled.
         async def start(state: GatewayState) -> tuple[Held, asyncio.Task[None] | None]:
@@ -367,6 +395,13 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
     def _record_decision(self, held: Held, caller: Caller, action: str) -> None:
         proposal = held.proposal
         self._audit.record(caller, action, proposal=proposal.id, proposer=proposal.proposer, change=proposal.title)
+
+
+def _set_description(proposal: pb.Proposal, title: str, details: Iterable[Detail]) -> None:
+    proposal.title = title
+    proposal.ClearField("details")
+    for detail in details:
+        proposal.details.add(label=detail[0], text=detail[1], is_warning=isinstance(detail, WarningDetail))
 
 
 def _attribute(call: Call) -> Message:

@@ -37,7 +37,6 @@ _WORDS = {
     "describe_state": bank_transfers.describe_state,
     "describe_early": bank_transfers.describe_early,
     "describe_payout_faults": bank_transfers.describe_payout_faults,
-    "describe_retries": bank_transfers.describe_retries,
     "count_and_total": bank_transfers.count_and_total,
     "dispositions": bank_transfers.DISPOSITIONS,
 }

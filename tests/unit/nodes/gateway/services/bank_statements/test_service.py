@@ -5,12 +5,12 @@ from itertools import count
 from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 
 from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1 import proposal_pb2
-from interbank.v1.account_pb2 import ChangeAccountRequest
 from interbank.v1.payment_pb2 import TRANSACTION_KIND_DEPOSIT, TRANSACTION_KIND_FREEZE, TRANSACTION_KIND_UNFREEZE
-from nodes.bank_statements.transfers import fingerprint, group_transfers, request_import
+from nodes.bank_statements.transfers import fingerprint, group_transfers
 from nodes.common.tasks import cancel_all
 from nodes.core.closed_loop.bank_transfers import Disposition, State, StatementEntry, derive_legacy_records
 from nodes.core.closed_loop.statements import RefusalCode
@@ -18,12 +18,10 @@ from nodes.core.closed_loop.top_up import find_references, reference_of
 from nodes.core.models import Reason, VoteKind
 from nodes.core.users.webhooks import Truncation
 from nodes.core.validation import format_payment_id
-from nodes.gateway.services.accounts.service import AccountService
-from nodes.gateway.services.bank_statements.actions import IMPORT_STATEMENT, RESOLVE_TRANSFER
+from nodes.gateway.services.bank_statements.import_action import IMPORT_STATEMENT
 from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.attempts import Series
-from nodes.gateway.services.bulk_funding.funder import Funder
-from nodes.gateway.services.proposals.action import Approval, Scope, WarningDetail, current_approval
+from nodes.gateway.services.proposals.action import Approval, WarningDetail, current_approval
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import Unavailable
 from nodes.storage.gateway_tables import BankTransferReader, save_bank_transfers, save_truncations
@@ -31,92 +29,13 @@ from tests.support.gateway.bank_statements import IBAN, give_iban, statement_of,
 from tests.support.gateway.calling import refusal
 from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.engine import OPERATOR, settle
-from tests.support.gateway.funding import start_with_banks
+from tests.support.gateway.office import decline
+from tests.support.gateway.office import office as office
 
 pytestmark = pytest.mark.slow
 
 ALICE, BOB, STRANGER = transfer(), transfer("bob", 30), transfer("nobody", 7)
 REVERSAL = transfer(day=6, is_credit=False, is_reversal=True)
-
-
-class Office:
-    def __init__(self, gateway, banks):
-        self.gateway, self.banks, self.bank = gateway, banks, banks["HDFC"]
-        self.numbers, self.booked = count(1), []
-        self.open()
-
-    def open(self):
-        engine = self.gateway.engine
-        self.service = BankStatementService(
-            engine, self.gateway.audit, Funder(engine, self.gateway.submitter, "INR")
-        )
-
-    async def call(self, method, request=None, **fields):
-        set_caller(OPERATOR)
-        return await getattr(self.service, method)(request or getattr(pb, f"{method}Request")(**fields), None)
-
-    def whole(self, *entries):
-        """Book the new ones of the entries, and return a statement of the whole account, with them first."""
-        for entry in entries:
-            if entry in self.booked:
-                self.booked.remove(entry)
-        self.booked[:0] = entries
-        return statement_of(*self.booked, opening_date="2026-12-31")
-
-    async def request_for(self, statement, **fields):
-        """Return the request that imports a statement as the preview shows it."""
-        preview = await self.call("PreviewStatement", statement=statement, **fields)
-        request = request_import(pb.BankStatement(**statement), preview.transfers)
-        request.MergeFrom(pb.ImportStatementRequest(actor="dave", **fields))
-        return request
-
-    async def prepare(self, *entries, **fields):
-        return await self.request_for(self.whole(*entries) | fields)
-
-    async def account(self):
-        [account] = (await self.call("ListUnmatchedTransfers")).accounts
-        return account.imported_through, account.balance_minor
-
-    async def store(self, changes):
-        await self.gateway.engine.query(lambda state: state.store.commit(changes))
-
-    async def describe(self, request):
-        """Return the title and the details that an approver would read."""
-        action = IMPORT_STATEMENT if isinstance(request, pb.ImportStatementRequest) else RESOLVE_TRANSFER
-        return (await action.describe(request, Scope(self.gateway.engine, self.gateway.access, None)))[:2]
-
-    async def upload(self, *entries):
-        response = await self.call("ImportStatement", await self.prepare(*entries))
-        return [found.state for found in response.transfers[: len(entries)]]
-
-    async def unmatched(self):
-        return list((await self.call("ListUnmatchedTransfers")).transfers)
-
-    async def resolve(self, found, account="", **fields):
-        return (
-            await self.call("ResolveTransfer", id=found.id, account=account, reason="why", actor="dave", **fields)
-        ).transfer
-
-    async def change_alice(self, kind):
-        fields = {
-            "payment_id": f"{next(self.numbers):08}-0000-4000-8000-000000000000",
-            "memo": "why",
-            "actor": "dave",
-        }
-        request = ChangeAccountRequest(kind=kind, account="alice@HDFC", currency="INR", **fields)
-        await AccountService(self.gateway.engine, self.gateway.submitter).ChangeAccount(request, None)
-
-    async def rows(self):
-        return await self.gateway.engine.query(
-            lambda state: state.store.tables.bank_transfers.read_rows(0, 10_000)
-        )
-
-
-@pytest.fixture
-async def office(administered, tmp_path):
-    banks = await start_with_banks(administered, tmp_path)
-    await administered.engine.query(give_iban)
-    return Office(administered, banks)
 
 
 def test_the_states_match_the_proto():
@@ -210,47 +129,11 @@ async def test_a_declined_transfer_is_listed_with_its_payer_and_can_be_assigned(
     assert (office.bank.gains(), await office.unmatched()) == ([20, 0], [])
 
 
-async def decline(office, *entries):
-    """Upload Alice's transfers while her account is frozen, and return them."""
-    await office.change_alice(TRANSACTION_KIND_FREEZE)
-    await office.upload(*entries)
-    await office.change_alice(TRANSACTION_KIND_UNFREEZE)
-    return await office.unmatched()
-
-
-async def test_a_new_upload_credits_a_declined_transfer_once_and_tells_the_approver(office):
-    await decline(office, ALICE, BOB)
-    request = await office.prepare(ALICE, BOB)
-    title, details = await office.describe(request)
-    assert all("0.20" in text for text in (title, dict(details)["Warning"]))
-    steps = await IMPORT_STATEMENT.list_steps(
-        request, office.gateway.engine, office.gateway.engine.coordinator.last_sequence
-    )
-    assert [step.state for step in steps] == [proposal_pb2.STEP_STATE_LEFT, proposal_pb2.STEP_STATE_DONE]
-    await asyncio.gather(office.call("ImportStatement", request), office.upload(ALICE))
-    assert (office.bank.gains(), await office.unmatched()) == ([20, 30], [])
-
-
 async def test_an_upload_has_no_news_while_the_cause_of_a_decline_lasts(office):
     await office.change_alice(TRANSACTION_KIND_FREEZE)
     await office.upload(ALICE)
     preview = await office.call("PreviewStatement", statement=office.whole(ALICE))
     assert (preview.has_news, group_transfers(preview.transfers).due) == (False, [])
-
-
-async def test_only_a_new_proposal_retries_the_decline_of_an_accepted_one(desk):
-    await desk.gateway.engine.query(give_iban)
-    statement = statement_of(BOB | {"account": "bob@HDFC"})
-    first, rival = [
-        await desk.propose("ImportStatement", statement=statement | {"iban": it}) for it in (IBAN, IBAN.lower())
-    ]
-    await desk.accept(first, VoteKind.NO, Reason.BALANCE_LIMIT_EXCEEDED)
-    for earlier in (first, rival):
-        await desk.accept(earlier)
-    again = await desk.propose("ImportStatement", statement=statement)
-    assert not await desk.transactions()
-    await desk.accept(again)
-    assert [(found.payee, found.amount_minor) for found in await desk.transactions()] == [("bob", 30)]
 
 
 async def test_finishing_an_import_completes_its_interruption_and_does_not_retry_its_decline(desk):
@@ -261,18 +144,6 @@ async def test_finishing_an_import_completes_its_interruption_and_does_not_retry
         assert (await desk.accept(proposal, VoteKind.NO, Reason.PAYEE_CANNOT_RECEIVE)).can_finish
     assert (await desk.accept(proposal)).state == proposal_pb2.PROPOSAL_STATE_DONE
     assert not await desk.transactions()
-
-
-async def test_a_retry_skips_what_was_assigned_dismissed_or_returned_after_its_preview(office):
-    entries = [transfer(amount_minor=day, day=day) for day in (1, 2, 3, 4)]
-    assigned, dismissed, *_ = await decline(office, *entries)
-    request = await office.prepare(*entries)
-    await office.resolve(assigned, "bob@HDFC")
-    await office.resolve(dismissed)
-    await office.upload(transfer(amount_minor=3, day=9, is_credit=False, is_return=True))
-    await office.call("ImportStatement", request)
-    assert await office.upload(*entries) == [State.CREDITED, State.DISMISSED, State.REVERSED, State.CREDITED]
-    assert office.bank.gains() == [4, 1]
 
 
 async def test_an_upload_does_not_override_an_assignment_that_the_bank_has_declined(office):
@@ -681,7 +552,9 @@ async def test_a_daily_import_reads_no_earlier_day(office):
 async def import_as_legacy(office, *entries, credited, is_lost=False):
     """Record the entries as release 3.1 did, and deposit the first few to Alice."""
     parsed = [StatementEntry(**entry, reference=find_references(entry["text"]).pop()) for entry in entries]
-    rows = list(derive_legacy_records(parsed, IBAN, "HDFC", "INR"))
+    accounts = {reference_of(account): account for account in ("alice@HDFC", "bob@HDFC")}
+    rows = derive_legacy_records(parsed, IBAN, "HDFC", "INR")
+    rows = [replace(row, account=accounts[row.reference]) for row in rows]
     set_caller(OPERATOR)
     await office.service._deposit([(row, "alice@HDFC") for row in rows[:credited]], "dave")
     rows[:credited] = [row.close() for row in rows[:credited]]

@@ -344,7 +344,7 @@ def with_field(fields, path, value):
     return fields | {name: with_field(fields.get(name, {}), rest, value) if rest else value}
 
 
-SHOWN_AS_STEPS = "ImportStatement", "ResolveTransfer", "OffboardUsers", "ImportUsers"
+SHOWN_AS_STEPS = "ImportStatement", "ResolveTransfer", "ResolveTransfers", "OffboardUsers", "ImportUsers"
 """The tests of their subjects check what the approver reads of these."""
 
 

@@ -1,0 +1,47 @@
+"""What staff may do with a listed entry of the real account (`nodes.core.closed_loop.bank_transfers`).
+
+Staff credit a transfer or dismiss an entry, and neither can be undone. One request can resolve several entries,
+except for those that somebody must first look up in the online banking.
+"""
+
+from interbank.money import PAYMENT_MAX
+from nodes.core.closed_loop.bank_transfers import DEBIT_STATES, BankTransfer, State
+
+SEVERAL_MAX = 10_000
+"""The most entries that one request resolves."""
+
+
+def is_depositable(transfer: BankTransfer) -> bool:
+    """Return whether a deposit can have an entry's amount, and no payout has a claim to that money."""
+    return not (transfer.is_foreign or transfer.payout_state) and 0 < transfer.amount_minor <= PAYMENT_MAX
+
+
+def find_obstacle(transfer: BankTransfer, state: State, *, is_dismissal: bool) -> str:
+    """Return why no request can dismiss an entry, or else credit it. The result is empty if one can."""
+    if state in DEBIT_STATES:
+        return "is a debit, which needs no decision"
+    if state is State.PAYOUT_RETURNED:
+        return "is a payout that has come back: resolve it under Payouts"
+    if is_dismissal:
+        return ""
+    if transfer.is_reversal or not is_depositable(transfer):
+        return "can never be credited: dismiss it once you have dealt with it"
+    return "has already been dismissed" if state is State.DISMISSED else ""
+
+
+def may_dismiss_with_others(transfer: BankTransfer, state: State) -> bool:
+    """Return whether an entry is waiting, and can be dismissed without a decision of its own."""
+    if state in (State.CREDITED, State.DISMISSED) or find_obstacle(transfer, state, is_dismissal=True):
+        return False
+    return not transfer.is_possible_duplicate or state not in (State.POSSIBLE_DUPLICATE, State.DECLINED)
+
+
+def may_credit_with_others(transfer: BankTransfer, state: State) -> bool:
+    """Return whether a transfer is waiting, and can be credited to its listed account without its own decision."""
+    return state in (State.MATCHED, State.DECLINED, State.LISTED) and not transfer.is_possible_duplicate
+
+
+def needs_disposition(transfer: BankTransfer) -> bool:
+    """Return whether only staff know what an entry's money was, if they dismiss it."""
+    is_explained = transfer.is_reversal or transfer.is_reversed or transfer.is_foreign or transfer.payout_state
+    return transfer.is_credit and not is_explained

@@ -1,0 +1,168 @@
+"""The actions that credit or dismiss listed entries (`nodes.gateway.services.proposals.action`)."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+from interbank.money import format_money
+from interbank.names import split_account
+from interbank.v1 import bank_statement_pb2 as pb
+from interbank.v1 import proposal_pb2
+from interbank.v1.proposal_pb2 import ProposalStep
+from nodes.bank_statements.transfers import DISPOSITIONS, count_and_total
+from nodes.core.closed_loop.bank_transfers import State
+from nodes.core.closed_loop.batches import describe_largest, is_final_decline
+from nodes.gateway.access import Access
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import check_field, parse_reason
+from nodes.gateway.services.bank_statements.resolutions import Choice, Request, check_resolution, read_choices
+from nodes.gateway.services.bank_statements.steps import add_names, explain, start_step
+from nodes.gateway.services.proposals.action import DONE, Action, Description, Detail, Outcome, warn
+from nodes.gateway.services.proposals.premises import Premises
+from nodes.presentation.cautions import CHECK_LISTED_CREDITS, warn_of_dismissals, warn_of_transfer
+from nodes.presentation.declines import explain_decline
+from nodes.rpc.errors import FailedPrecondition
+
+
+async def _describe_one(request: pb.ResolveTransferRequest, engine: PaymentEngine) -> Description:
+    [choice] = await check_resolution(engine, request)
+    item, transfer = choice.item, choice.transfer
+    if choice.is_done:
+        raise FailedPrecondition("this transfer has already been resolved in this way")
+    is_honest = not request.despite_reversal or item.state is State.REVERSED
+    check_field("despite_reversal", is_honest, "must be false, because no reversal has taken the transfer back")
+    amount = format_money(transfer.amount_minor, transfer.currency)
+    details = [
+        ("Bank account", f"{transfer.iban} ({transfer.bank})"),
+        ("Booking date", transfer.booking_date),
+        ("Amount", amount),
+        ("Bank's reference", transfer.bank_reference or "None"),
+        ("Unmatched because", explain(item)),
+        ("Reference names", transfer.account or "No account"),
+    ]
+    if item.recalled_account:
+        details.append(("Its credit went to", item.recalled_account))
+    noun = "reversal" if transfer.is_reversal else "bank transfer"
+    subject = f"a {noun} of {amount} from {transfer.booking_date}"
+    if choice.account:
+        title = f"Credit {choice.account} with {subject}"
+        details += [
+            ("Account", choice.account),
+            ("Effect", "The account's owner can spend the money immediately."),
+        ]
+    else:
+        title = f"Dismiss {subject}"
+        details.append(("Effect", "No money moves, and the entry can never be credited. This cannot be undone."))
+    if choice.disposition:
+        details.append(("This credit is", DISPOSITIONS[choice.disposition]))
+    if item.state is State.DISMISSED:
+        title = f"Change why {subject} was dismissed"
+    details += warn(warn_of_transfer(item.state, transfer.is_credit))
+    return Description(title, [*details, ("Reason", parse_reason(request.reason))])
+
+
+async def _describe_several(request: pb.ResolveTransfersRequest, engine: PaymentEngine) -> Description:
+    choices = await check_resolution(engine, request)
+    if not (left := [choice for choice in choices if not choice.is_done]):
+        raise FailedPrecondition("these entries have already been resolved in this way")
+    title, details = _describe_credits(left) if left[0].account else _describe_dismissals(left)
+    if len(left) < len(choices):
+        details.append(("Resolved earlier", f"{len(choices) - len(left):,} of the {len(choices):,} entries"))
+    return Description(title, [*details, ("Reason", parse_reason(request.reason))])
+
+
+def _describe_credits(choices: Sequence[Choice]) -> tuple[str, list[Detail]]:
+    amounts = [(choice.account, choice.transfer.amount_minor) for choice in choices]
+    currency = choices[0].transfer.currency
+    details = [
+        *_add_up_by_state(choices),
+        ("Largest sum", describe_largest(amounts, currency)),
+        ("Effect", "Members can spend the money immediately."),
+        *warn(CHECK_LISTED_CREDITS),
+    ]
+    total = count_and_total((amount_minor for _, amount_minor in amounts), currency)
+    return f"Credit {total} from the unmatched list", details
+
+
+def _describe_dismissals(choices: Sequence[Choice]) -> tuple[str, list[Detail]]:
+    details = _add_up_by_state(choices)
+    if disposition := max(choice.disposition for choice in choices):
+        details.append(("The credits are", DISPOSITIONS[disposition]))
+    details.append(("Effect", "No money moves, and the entries can never be credited. This cannot be undone."))
+    recalled = defaultdict[str, list[tuple[str, int]]](list)
+    for item in (choice.item for choice in choices):
+        if item.state is State.REVERSAL and not item.entry.is_credit:
+            recalled[item.entry.currency].append((item.account or "no known account", item.entry.amount_minor))
+    for currency, amounts in recalled.items():
+        details.append(("Largest sum that was recalled", describe_largest(amounts, currency)))
+    details += warn(*warn_of_dismissals((choice.item.state, choice.transfer.is_credit) for choice in choices))
+    return f"Dismiss {len(choices):,} {'entry' if len(choices) == 1 else 'entries'} of the unmatched list", details
+
+
+def _add_up_by_state(choices: Sequence[Choice]) -> list[Detail]:
+    amounts = defaultdict[tuple[str, bool, str], list[int]](list)
+    for choice in choices:
+        transfer = choice.transfer
+        amounts[explain(choice.item), transfer.is_credit, transfer.currency].append(transfer.signed_minor)
+    return [(label, count_and_total(group, currency)) for (label, _, currency), group in amounts.items()]
+
+
+async def _read_premises(request: Request, engine: PaymentEngine, _: Access) -> Premises:
+    """Return why each entry that is still to be dismissed is listed. `check_resolution` covers the credits."""
+    premises: dict[str, object] = {}
+    for choice in await check_resolution(engine, request):
+        if not (choice.account or choice.is_done):
+            item, transfer = choice.item, choice.transfer
+            name = f"the entry {transfer.id} of {transfer.booking_date}"
+            premises[name] = int(item.state), int(transfer.disposition), item.recalled_account
+    return premises
+
+
+async def _list_steps(request: Request, engine: PaymentEngine, proposed_after: int) -> list[ProposalStep]:
+    """Return one step for each entry, which shows the payer's name and text beside the name of the member."""
+    steps = []
+    for choice in await read_choices(engine, request):
+        item, transfer = choice.item, choice.transfer
+        action = "Deposit" if choice.account else "Dismiss"
+        step = start_step(
+            item, action, choice.account or item.account, "" if transfer.is_foreign else transfer.currency
+        )
+        if choice.is_done:
+            step.state = proposal_pb2.STEP_STATE_DONE
+        elif (
+            choice.account == item.account != ""
+            and item.outcome
+            and is_final_decline(item.outcome, proposed_after)
+        ):
+            step.state, step.note = proposal_pb2.STEP_STATE_DECLINED, f"{explain(item)} · {step.note}"
+        else:
+            step.state = proposal_pb2.STEP_STATE_LEFT
+        steps.append(step)
+    return await add_names(engine, steps)
+
+
+def _judge_one(response: pb.ResolveTransferResponse) -> Outcome:
+    if not response.transfer.reason:
+        return DONE
+    reason = explain_decline(response.transfer.reason)
+    return proposal_pb2.PROPOSAL_STATE_REFUSED, f"the deposit was declined ({reason})"
+
+
+RESOLVE_TRANSFER = Action(
+    pb.ResolveTransferRequest,
+    subject=lambda request: f"the bank transfer {request.id}",
+    describe=lambda request, scope: _describe_one(request, scope.engine),
+    restate=_describe_one,
+    effect=lambda request: split_account(request.account),
+    premises=_read_premises,
+    judge=_judge_one,
+    list_steps=_list_steps,
+)
+RESOLVE_TRANSFERS = Action(
+    pb.ResolveTransfersRequest,
+    subject=lambda _: "",
+    describe=lambda request, scope: _describe_several(request, scope.engine),
+    restate=_describe_several,
+    effect=lambda request: sorted((transfer.id, transfer.account) for transfer in request.transfers),
+    premises=_read_premises,
+    list_steps=_list_steps,
+)
