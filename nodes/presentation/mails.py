@@ -35,7 +35,9 @@ def choose_language(*wanted: str) -> str:
     return next((tag for tag in tags if tag in list_languages()), "en")
 
 
-def write_mail(kind: str, language: str, *, service: str, user: str, link: str = "") -> MailText:
+def write_mail(
+    kind: str, language: str, *, service: str, user: str, link: str = "", has_lost_request: bool = False
+) -> MailText:
     """Return a mail. ``kind`` is the name of a `MailKind`, and ``language`` is a result of `choose_language`."""
     _ = list_languages()[language].gettext
     if_not_you = _("If you did not expect this, contact the staff of %(service)s at once.")
@@ -72,6 +74,10 @@ def write_mail(kind: str, language: str, *, service: str, user: str, link: str =
             if_not_you,
         ),
     }[kind]
+    if has_lost_request and kind == "RESET_NOTICE":
+        paragraphs.append(
+            _("For your safety, your payout request was cancelled. To get your money, ask again in your wallet.")
+        )
     values = {"service": _unlink(service), "user": _unlink(user), "link": link}
     body = "\n\n".join([*paragraphs, _("Your user name: %(user)s")])
     return MailText(subject % (values | {"service": service}), f"{body % values}\n")

@@ -1,5 +1,7 @@
 """Words the states and the notes of payouts for staff, and the reasons for leaving one out."""
 
+from datetime import datetime, tzinfo
+
 from interbank.v1 import payout_pb2 as pb
 from nodes.core.closed_loop.payouts import LeftOut, Note
 
@@ -15,6 +17,7 @@ NOTE_TEXTS = {
     Note.EARLIER_LOSS: "An earlier payout was recorded as a loss, so this money may already have been paid",
     Note.FAILED_BEFORE: "The last transfer to this IBAN failed",
 }
+HOLD_TEXT = "The login was set through a mailed link, so payouts are held"
 LEFT_OUT_TEXTS = {
     LeftOut.NO_IBAN: "There is no IBAN",
     LeftOut.DESTINATION_CHANGED: "The IBAN or its holder has changed since the run was planned",
@@ -27,7 +30,7 @@ LEFT_OUT_TEXTS = {
     LeftOut.EXCLUDED: "The account was excluded",
     LeftOut.IN_ANOTHER_RUN: "Another run is paying it",
     LeftOut.IN_DOUBT: "An earlier payout is in doubt, and must be resolved first",
-    LeftOut.MAIL_RESET: "The login was set through a mailed link, so the payout waits for seven days",
+    LeftOut.MAIL_RESET: HOLD_TEXT,
     LeftOut.RUN_FULL: "This run is full, so it waits for the next one",
     LeftOut.ABANDONED: "The rest of the run was abandoned",
 }
@@ -36,6 +39,11 @@ LEFT_OUT_TEXTS = {
 def describe_note(note: int) -> str:
     """Return the text of a `PayoutNote` of payout.proto."""
     return NOTE_TEXTS[Note(1 << note - 1)]
+
+
+def describe_hold(until_us: int, zone: tzinfo) -> str:
+    """Return why a member is not paid yet, and from when she can be."""
+    return f"{HOLD_TEXT} until {datetime.fromtimestamp(until_us // 1_000_000, zone):%Y-%m-%d %H:%M}"
 
 
 def warn_of_execution(run: pb.PayoutRun) -> str:

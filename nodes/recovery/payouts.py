@@ -8,6 +8,7 @@ later runs, and undoes every later resolution. All records come from the latest 
 erased.
 """
 
+import secrets
 import time
 from collections.abc import AsyncIterator, Collection, Container, Iterable, Sequence
 
@@ -15,6 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from nodes.bank_history.dropped import DroppedPosting
+from nodes.core.closed_loop.payout_destinations import erase
 from nodes.core.closed_loop.payout_resolutions import restore_request, with_resolution, with_withdrawal
 from nodes.core.closed_loop.payouts import (
     Download,
@@ -220,12 +222,13 @@ async def _take_destinations_back(store: GatewayStore, latest: GatewayStore, at_
     async for change in latest.tables.snapshot([PAYOUT_DESTINATION]):
         users = await store.registry.load_users({row.user for row in change.rows})
         rows = [row for row in change.rows if row.user in users]
-        losers += [row.user for row in rows if max(row.set_at_us, row.requested_at_us) > at_us]
+        losers += [row.user for row in rows if row.iban and max(row.set_at_us, row.requested_at_us) > at_us]
         kept = [
             row if row.requested_at_us <= at_us else replace(row, requested_at_us=0)
             for row in rows
             if row.set_at_us <= at_us
         ]
+        kept += [erase(row, row.set_at_us, secrets.token_hex()) for row in rows if row.set_at_us > at_us]
         await store.commit(save_payouts(destinations=kept))
     return losers
 

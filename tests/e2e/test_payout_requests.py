@@ -81,7 +81,8 @@ def test_a_member_with_a_passkey_confirms_her_iban_with_it_and_follows_her_payou
     assert show_iban(cluster, "bob") == OTHER.replace(" ", "")
 
     cluster.run("payout", "run", "--members", "--bank", "HDFC", "--out", str(tmp_path), "--yes")
-    page.reload()
+    page.locator("#request button").click()
+    expect(page.locator("#too-late")).to_be_visible()
     expect(page.locator(".payout form")).to_have_count(0)
     expect(page.get_by_role("list", name="Latest payouts")).to_contain_text("On its way")
     look_at(page, "payout-open")

@@ -132,6 +132,7 @@ class CheckActivationResponse(google.protobuf.message.Message):
     DISPLAY_NAME_FIELD_NUMBER: builtins.int
     IS_RESET_FIELD_NUMBER: builtins.int
     HOLDS_PAYOUTS_FIELD_NUMBER: builtins.int
+    VOIDS_PAYOUT_REQUEST_FIELD_NUMBER: builtins.int
     user: builtins.str
     """The name of the user whose credentials the link sets."""
     requires_passkey: builtins.bool
@@ -154,6 +155,8 @@ class CheckActivationResponse(google.protobuf.message.Message):
     """True if the user has, or has had, a way to log in, so that using the link may revoke something."""
     holds_payouts: builtins.bool
     """True if using the link holds the user's payouts for seven days, because it was mailed."""
+    voids_payout_request: builtins.bool
+    """True if using the link cancels the user's open payout request, so that she must ask again."""
     def __init__(
         self,
         *,
@@ -165,8 +168,9 @@ class CheckActivationResponse(google.protobuf.message.Message):
         display_name: builtins.str = ...,
         is_reset: builtins.bool = ...,
         holds_payouts: builtins.bool = ...,
+        voids_payout_request: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["display_name", b"display_name", "has_provider", b"has_provider", "holds_payouts", b"holds_payouts", "is_reset", b"is_reset", "passkey_options", b"passkey_options", "requires_passkey", b"requires_passkey", "role", b"role", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["display_name", b"display_name", "has_provider", b"has_provider", "holds_payouts", b"holds_payouts", "is_reset", b"is_reset", "passkey_options", b"passkey_options", "requires_passkey", b"requires_passkey", "role", b"role", "user", b"user", "voids_payout_request", b"voids_payout_request"]) -> None: ...
 
 Global___CheckActivationResponse: typing_extensions.TypeAlias = CheckActivationResponse
 

@@ -401,7 +401,7 @@ class User(google.protobuf.message.Message):
     @property
     def payouts_held_until(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """The end of the seven days for which payouts are held after the user has used a mailed link. It is
-        not set if there is no such hold.
+        not set if there is no such hold, or if it does not apply, because the user cannot have entered the IBAN.
         """
 
     def __init__(

@@ -649,7 +649,7 @@ class GetPayoutStatusResponse(google.protobuf.message.Message):
     @property
     def held_until(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """The end of the seven days for which payouts are held after the user has used a mailed link. It is
-        not set if there is no such hold.
+        not set if there is no such hold, or if it does not apply, because staff have entered the IBAN.
         """
 
     @property

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from interbank.money import PAYMENT_MAX
 from nodes.core.closed_loop.batches import Funds
+from nodes.core.closed_loop.payout_destinations import held_until_us, is_void
 from nodes.core.closed_loop.payouts import (
     DestinationSource,
     LeftOut,
@@ -30,7 +31,6 @@ from nodes.core.closed_loop.payouts import (
     state_of,
 )
 from nodes.core.closed_loop.sepa import sepa_name
-from nodes.core.users.mail import held_until_us
 from nodes.core.users.name_search import NameSearch
 from nodes.core.users.registry import User
 
@@ -72,28 +72,13 @@ def void_earlier_plans(started: PayoutRun, runs: Iterable[PayoutRun]) -> list[Pa
     ]
 
 
-def void_until_us(user: User) -> int:
-    """Return when a user may last have taken her login back from a thief, by being secured or by mail, or 0."""
-    return max(user.secured_at_us, user.mail_reset_at_us)
-
-
-def is_void(destination: PayoutDestination, user: User) -> bool:
-    """Return whether a thief may have entered a destination. Securing deletes it, but a recovery can revive it."""
-    return destination.source is DestinationSource.MEMBER and destination.set_at_us <= void_until_us(user)
-
-
-def is_held(destination: PayoutDestination | None, user: User, now_us: int) -> bool:
-    """Return whether a destination must wait, because a thief of the member's mailbox may have entered it."""
-    return bool(destination and destination.source is DestinationSource.MEMBER and held_until_us(user, now_us))
-
-
 def _usable_destination(run: PayoutRun, payout: Payout, payee: Payee) -> PayoutDestination | None:
     destination, user = payee.destination, payee.user
-    if not (destination and destination.iban):
+    if destination is None or is_void(destination, user):
         return None
     if destination.source is DestinationSource.STAFF:
         return destination if run.window or payout.replaces else None
-    return None if is_void(destination, user) or run.window or user.merchant else destination
+    return None if run.window or user.merchant else destination
 
 
 def address(run: PayoutRun, payout: Payout, payee: Payee) -> Payout:
@@ -132,7 +117,7 @@ def find_obstacle(run: PayoutRun, payout: Payout, payee: Payee, started_runs: Co
         ((now.iban, now.holder) != (payout.iban, payout.holder), LeftOut.DESTINATION_CHANGED),
         (now.requested_at_us != payout.requested_at_us, LeftOut.REQUEST_ENDED),
         (not payout.iban and (run.pain_version or not run.window), LeftOut.NO_IBAN),
-        (payout.iban and is_held(payee.destination, user, run.planned_at_us), LeftOut.MAIL_RESET),
+        (payout.iban and held_until_us(payee.destination, user, run.planned_at_us), LeftOut.MAIL_RESET),
     )
     return next((reason for applies, reason in obstacles if applies), LeftOut.NONE)
 
@@ -189,7 +174,10 @@ def find_notes(run: PayoutRun, payout: Payout, payee: Payee, name: str, iban_use
         return Note.EARLIER_LOSS if has_loss else Note(0)
     sent = [other for other in payee.payouts if state_of(other) is PayoutState.SENT]
     is_new = not (sent and sent[0].created_at_us > destination.set_at_us)
-    has_changed = destination.is_changed or (sent and sent[0].iban not in ("", payout.iban))
+    withdrawn = [other for other in payee.payouts if other.withdrawal_id and other.iban]
+    has_changed = destination.is_changed or any(
+        it.iban not in ("", payout.iban) for it in sent[:1] + withdrawn[:1]
+    )
     is_by_staff = destination.source is DestinationSource.STAFF
     notes = (
         (is_new and has_changed, Note.CHANGED_IBAN),

@@ -50,7 +50,9 @@ class PayoutDestination(Record, frozen=True):
     is_changed: bool = False
     """Whether it has replaced another IBAN."""
     requested_at_us: int = 0
-    """When the member asked for her balance, or 0 if she has no open request."""
+    """When the member asked for her balance, or 0 if a run has answered her request or she has cancelled it."""
+    erased_iban_check: str = ""
+    """Once the IBAN is erased, a salt and a short checksum (`nodes.core.closed_loop.payout_destinations`)."""
 
 
 class PayoutRun(Record, frozen=True):

@@ -18,7 +18,7 @@ from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.core.closed_loop.payouts import LeftOut, Note
 from nodes.presentation import payout_spreadsheet
-from nodes.presentation.payouts import LEFT_OUT_TEXTS, NOTE_TEXTS
+from nodes.presentation.payouts import LEFT_OUT_TEXTS, NOTE_TEXTS, describe_hold
 from orchestrator.admin.client import AdminClient
 from orchestrator.admin.registry.users import confirm
 from orchestrator.output.console import Progress, render_table
@@ -124,11 +124,15 @@ def describe_downloads(downloads: Iterable[pb.PayoutDownload], zone: tzinfo) -> 
     ]
 
 
-def describe_payouts(payouts: Sequence[pb.Payout], currency: str, *, with_ids: bool = True) -> list[str]:
+def describe_payouts(
+    payouts: Sequence[pb.Payout], currency: str, zone: tzinfo, *, with_ids: bool = True
+) -> list[str]:
     """Return the lines of a table of payouts, with the unusual ones first and those that are left out last."""
     rows = [("PAYOUT", "ACCOUNT", "NAME", "HOLDER", "IBAN", "AMOUNT", "STATE", "NOTES")]
     for payout in sorted(payouts, key=lambda payout: (bool(payout.left_out), not payout.notes, payout.account)):
         notes = [LEFT_OUT_TEXTS[LeftOut(payout.left_out)]] if payout.left_out else []
+        if payout.HasField("held_until"):
+            notes = [describe_hold(payout.held_until.ToMicroseconds(), zone)]
         notes += [NOTE_TEXTS[Note(1 << number - 1)] for number in payout.notes]
         payee = payout.destination if payout.state == pb.PAYOUT_STATE_OWED else payout
         owner = payout.account, payout.name, payee.holder, payee.iban

@@ -101,7 +101,7 @@ def run_payouts(
     config = load_config(folder.config)
     if not bank and len(config.banks) > 1:
         raise click.UsageError(f"choose a bank with --bank: {', '.join(config.banks)}")
-    bank = bank or next(iter(config.banks), "")
+    bank, zone = bank or next(iter(config.banks), ""), ZoneInfo(config.time_zone)
     with connect_gateway(config) as gateway:
         run = payouts.find_unfinished(gateway, bank, window or 0)
         _prepare(directory)
@@ -111,18 +111,18 @@ def run_payouts(
             click.echo(f"finishing the run {run.id}, whose file nobody has downloaded", err=True)
         else:
             query = pb.PreviewPayoutRunRequest(bank=bank, window=window or 0, excluded_accounts=exclude)
-            run = _plan(gateway, query, actor)
+            run = _plan(gateway, query, actor, zone)
             if not yes:
                 ask("Withdraw these amounts?")
         run = payouts.finish(gateway, run, actor)
         if left_out := list(gateway.list_payouts(run_id=run.id, states=[pb.PAYOUT_STATE_LEFT_OUT])):
-            click.echo("\n".join(payouts.describe_payouts(left_out, run.currency, with_ids=False)), err=True)
-        _save(gateway, run, directory, dialect, actor=actor, output=output, zone=ZoneInfo(config.time_zone))
+            click.echo("\n".join(payouts.describe_payouts(left_out, run.currency, zone, with_ids=False)), err=True)
+        _save(gateway, run, directory, dialect, actor=actor, output=output, zone=zone)
     if left_out:
         sys.exit(DECLINED)
 
 
-def _plan(gateway: "AdminClient", query: "PreviewPayoutRunRequest", actor: str) -> "PayoutRun":
+def _plan(gateway: "AdminClient", query: "PreviewPayoutRunRequest", actor: str, zone: ZoneInfo) -> "PayoutRun":
     """Plan a run, and show its stored payouts, because exactly those will be carried out."""
     from interbank.v1.payout_pb2 import PlanPayoutRunRequest
     from nodes.presentation.reconciliation import Report
@@ -130,14 +130,16 @@ def _plan(gateway: "AdminClient", query: "PreviewPayoutRunRequest", actor: str) 
 
     preview = gateway.preview_payout_run(query)
     if left_out := [row for row in preview.payouts if row.left_out]:
-        click.echo("\n".join(payouts.describe_payouts(left_out, preview.run.currency, with_ids=False)), err=True)
+        click.echo(
+            "\n".join(payouts.describe_payouts(left_out, preview.run.currency, zone, with_ids=False)), err=True
+        )
     run = gateway.plan_payout_run(
         PlanPayoutRunRequest(
             bank=query.bank, window=query.window, excluded_accounts=query.excluded_accounts, actor=actor
         )
     )
     planned = list(gateway.list_payouts(run_id=run.id))
-    lines = payouts.describe_payouts(planned, run.currency, with_ids=False)
+    lines = payouts.describe_payouts(planned, run.currency, zone, with_ids=False)
     lines.append(f"run {run.id}: {payouts.totals(run)}; unusual: {sum(bool(row.notes) for row in planned):,}")
     lines.append(Report(gateway.get_reconciliation(run.bank, 0), "").verdict)
     click.echo("\n".join(lines), err=True)
@@ -293,7 +295,7 @@ def show(*, run_id: str | None, output: str, folder: ClusterFolder) -> None:
         about = {"run": payouts.run_to_json(run)} if run else {}
         click.echo(json.dumps(about | {"payouts": [*map(payouts.payout_to_json, rows)]}))
         return
-    lines = payouts.describe_payouts(rows, config.currency)
+    lines = payouts.describe_payouts(rows, config.currency, ZoneInfo(config.time_zone))
     if run:
         lines += [payouts.totals(run), *payouts.describe_downloads(run.downloads, ZoneInfo(config.time_zone))]
     click.echo("\n".join(lines))
@@ -354,5 +356,5 @@ def resolve(
     )
     with connect_gateway(config) as gateway:
         rows = confirm(lambda: gateway.resolve_payouts(request)).payouts
-    table = "\n".join(payouts.describe_payouts(rows, config.currency))
+    table = "\n".join(payouts.describe_payouts(rows, config.currency, ZoneInfo(config.time_zone)))
     print_result(output, table, payouts=[*map(payouts.payout_to_json, rows)])

@@ -89,6 +89,10 @@ class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
                 current_caller(), replace(user, passkeys=()), request.origin, link=request.token
             )
         names = await self._engine.query(lambda state: state.store.registry.load_display_names([user.name]))
+        destination = await self._engine.query(
+            lambda state: state.store.tables.payouts.load_destination(user.name)
+        )
+        is_mailed = bool(mailed_kind(request.token))
         return pb.CheckActivationResponse(
             user=user.name,
             role=access_pb2.Role.ValueType(user.role),
@@ -97,7 +101,8 @@ class ActivationService(activation_pb2_grpc.ActivationServiceServicer):
             has_provider=bool(user.identity),
             display_name=names.get(user.name) or (user.merchant.name if user.merchant else ""),
             is_reset=bool(user.password_digest or user.passkeys or user.identity or user.secured_at_us),
-            holds_payouts=bool(mailed_kind(request.token)),
+            holds_payouts=is_mailed,
+            voids_payout_request=bool(is_mailed and destination and destination.requested_at_us),
         )
 
     async def Activate(self, request: pb.ActivateRequest, context: Context) -> pb.ActivateResponse:

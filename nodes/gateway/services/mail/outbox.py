@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from nodes.core.closed_loop.payout_destinations import voided_request_at_us
 from nodes.core.users.display_names import DisplayName
 from nodes.core.users.mail import LIFETIMES_US, Mail, MailKind, MailState, address_in
 from nodes.gateway.batch import GatewayState
@@ -29,6 +30,8 @@ class Letter:
     """The token of the activation link. It is empty in a notice."""
     is_reset: bool
     """Whether the member already has a password or a passkey."""
+    has_lost_request: bool = False
+    """Whether her payout request is void, so that she must ask again."""
 
 
 async def prepare(registry: LiveRegistry, mail: Mail, now_us: int, state: GatewayState) -> Letter | None:
@@ -46,7 +49,9 @@ async def prepare(registry: LiveRegistry, mail: Mail, now_us: int, state: Gatewa
         token = signer.issue(mail.kind, user, row, now_us)
     if user and recipient and (token or mail.kind not in LIFETIMES_US):
         is_reset = bool(user.password_digest or user.passkeys)
-        return Letter(mail, recipient, mail.language or row.language, token, is_reset)
+        destination = await state.store.tables.payouts.load_destination(user.name)
+        has_lost_request = bool(voided_request_at_us(destination, user))
+        return Letter(mail, recipient, mail.language or row.language, token, is_reset, has_lost_request)
     await _finish(mail, None, state)
     return None
 

@@ -42,7 +42,14 @@ def compose(letter: Letter, settings: MailSettings, console_url: str, now_us: in
     # The parser of headers would decode an encoded word, which can contain a line break.
     service = " ".join(settings.sender_name.replace("=?", "= ?").split())
     link = f"{console_url.removesuffix('/')}/activate#{letter.token}"
-    text = write_mail(letter.mail.kind.name, language, service=service, user=letter.mail.user, link=link)
+    text = write_mail(
+        letter.mail.kind.name,
+        language,
+        service=service,
+        user=letter.mail.user,
+        link=link,
+        has_lost_request=letter.has_lost_request,
+    )
     message = EmailMessage()
     message["From"] = Address(service, addr_spec=settings.sender)
     message["To"] = Address(username=(parts := letter.recipient.partition("@"))[0], domain=parts[2])

@@ -4,6 +4,7 @@ Whoever sets a destination decides where money goes. Everybody must therefore pr
 operator needs a second approver. No error and no line of a log contains an IBAN or a holder.
 """
 
+import secrets
 from functools import partial
 
 from msgspec.structs import replace
@@ -14,9 +15,8 @@ from interbank.v1 import payment_pb2
 from interbank.v1 import payout_pb2 as pb
 from nodes.common.clock import clock
 from nodes.core.closed_loop.payees import PayeeError, parse_payee
-from nodes.core.closed_loop.payout_plans import is_void, void_until_us
+from nodes.core.closed_loop.payout_destinations import erase, held_until_us, is_void, succeed, voided_request_at_us
 from nodes.core.closed_loop.payouts import DestinationSource, PayoutDestination, PayoutState, state_of
-from nodes.core.users.mail import held_until_us
 from nodes.core.users.registry import User
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
@@ -26,6 +26,7 @@ from nodes.gateway.registry.people import load_people, require_user
 from nodes.gateway.services.payments.balances import read_accounts
 from nodes.gateway.services.payments.submitter import actor_of
 from nodes.gateway.services.payouts.codec import destination_to_proto, payout_to_proto
+from nodes.gateway.services.payouts.runs import may_be_withdrawn
 from nodes.gateway.services.proposals.action import (
     Action,
     Description,
@@ -36,9 +37,10 @@ from nodes.gateway.services.proposals.action import (
     reauthenticate,
     warn,
 )
+from nodes.gateway.services.proposals.premises import Premises
 from nodes.rpc.context import Caller, current_caller, current_principal
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied
-from nodes.storage.gateway_tables import delete_payouts, save_payouts
+from nodes.storage.gateway_tables import save_payouts
 
 _LATEST_PAYOUTS = 12
 _HIDDEN_STATES = PayoutState.PLANNED, PayoutState.LEFT_OUT, PayoutState.REPLACED
@@ -56,15 +58,18 @@ class Destinations:
         name = current_principal().user
         found = await self._engine.query(lambda state: state.store.tables.payouts.of_users([name]))
         shown = [payout for payout in found if state_of(payout) not in _HIDDEN_STATES][:_LATEST_PAYOUTS]
-        status = pb.GetPayoutStatusResponse(destination=await self.read(name), payouts=map(payout_to_proto, shown))
+        status = pb.GetPayoutStatusResponse(payouts=map(payout_to_proto, shown))
         # What the approver was warned of would teach a thief, and the names of staff are half of their logins.
         for payout in status.payouts:
             payout.ClearField("notes")
             payout.ClearField("resolved_by")
-        if status.HasField("destination"):
-            status.destination.ClearField("set_by")
-        if until_us := held_until_us(await self._engine.query(partial(require_user, name)), clock.now_us()):
+        user, stored = await self._engine.query(partial(_load_stored, name))
+        if stored and not is_void(stored, user):
+            status.destination.CopyFrom(destination_to_proto(replace(stored, set_by="")))
+        if until_us := held_until_us(stored, user, clock.now_us()):
             status.held_until.FromMicroseconds(until_us)
+        if requested_at_us := voided_request_at_us(stored, user):
+            status.voided_request_at.FromMicroseconds(requested_at_us)
         return status
 
     async def read(self, name: str) -> pb.PayoutDestination | None:
@@ -84,11 +89,14 @@ class Destinations:
         await self._access.step_up.authenticate_afresh(caller, request, request.password, host)
 
         async def commit(state: GatewayState) -> PayoutDestination:
-            member, old = await _require_member(name, state), await _load(name, state)
+            member, old = (
+                await _require_member(name, state),
+                await state.store.tables.payouts.load_destination(name),
+            )
             self._access.authenticator.require_current(caller)
-            if old and old.requested_at_us and _is_same(old, wanted):
+            if old and old.requested_at_us and _is_same(old, wanted) and not is_void(old, member):
                 return old  # A new time would take her out of a run that is waiting for its approver.
-            new = _succeed(old, wanted, member)
+            new = succeed(old, wanted, member, clock.now_us())
             new = replace(new, requested_at_us=new.set_at_us)
             self._record(caller, "request_payout", new.user, bank=new.bank, is_changed=new.is_changed)
             await state.store.commit(save_payouts(destinations=[new]))
@@ -96,16 +104,24 @@ class Destinations:
 
         return destination_to_proto(await self._engine.query(commit))
 
-    async def cancel(self) -> None:
-        """Delete the caller's open request. Its IBAN goes too, because it may be a thief's."""
+    async def cancel(self) -> pb.CancelPayoutRequestResponse:
+        """End the caller's open request, unless that is too late. Its IBAN is erased, as it may be a thief's."""
         caller, name = current_caller(), current_principal().user
 
-        async def commit(state: GatewayState) -> None:
-            if (old := await _load(name, state)) and old.requested_at_us:
-                self._record(caller, "cancel_payout_request", name)
-                await state.store.commit(delete_payouts(destinations=[name]))
+        async def is_too_late_else_commit(state: GatewayState) -> bool:
+            user, old = await _load_stored(name, state)
+            if old is None or old.source is not DestinationSource.MEMBER:
+                return False
+            if not old.requested_at_us:
+                return not is_void(old, user)  # Only a payout ends a request and keeps its IBAN.
+            if await may_be_withdrawn(self._engine, old, state):
+                return True
+            self._record(caller, "cancel_payout_request", name)
+            erased = erase(old, clock.now_us(), secrets.token_hex())
+            await state.store.commit(save_payouts(destinations=[replace(erased, requested_at_us=0)]))
+            return False
 
-        await self._engine.query(commit)
+        return pb.CancelPayoutRequestResponse(is_too_late=await self._engine.query(is_too_late_else_commit))
 
     async def set(self, request: pb.SetPayoutDestinationRequest) -> pb.PayoutDestination | None:
         """Set or remove a destination on behalf of staff, and return what the user now has."""
@@ -115,7 +131,8 @@ class Destinations:
         why = {"actor": request.actor, "reason": request.reason}
 
         async def commit(state: GatewayState) -> None:
-            old, owner = await _load(user.name, state), await require_user(user.name, state)
+            owner, stored = await _load_stored(user.name, state)
+            old = await _load(user.name, state)
             self._access.authenticator.require_current(caller)
             if _is_in_force(old, wanted):
                 return
@@ -123,12 +140,14 @@ class Destinations:
                 raise FailedPrecondition(f"the IBAN of {user.name} has just been changed: look at it again")
             if wanted:
                 await _require_stall_or_leaver(owner, state)
-                new = _succeed(old, wanted, owner)
+                new = succeed(stored, wanted, owner, clock.now_us())
                 self._record(caller, "set_payout_iban", new.user, bank=new.bank, is_changed=new.is_changed, **why)
                 await state.store.commit(save_payouts(destinations=[new]))
             elif old:
                 self._record(caller, "remove_payout_iban", old.user, **why)
-                await state.store.commit(delete_payouts(destinations=[old.user]))
+                await state.store.commit(
+                    save_payouts(destinations=[erase(old, clock.now_us(), secrets.token_hex())])
+                )
 
         await self._engine.query(commit)
         return await self.read(user.name)
@@ -137,6 +156,11 @@ class Destinations:
         """Write to the audit log before the commit, so that no change is in force without its line."""
         self._access.registry.audit.record(caller, action, about_user=user, **about)
         self._access.registry.audit.flush()
+
+
+async def _load_stored(name: str, state: GatewayState) -> tuple[User, PayoutDestination | None]:
+    """Return a user and her destination, even if it is void."""
+    return await require_user(name, state), await state.store.tables.payouts.load_destination(name)
 
 
 async def _load(name: str, state: GatewayState) -> PayoutDestination | None:
@@ -168,7 +192,7 @@ def _parse(
     actor: str,
     access: Access,
 ) -> PayoutDestination:
-    """Return the destination that a request asks for, which `_succeed` completes."""
+    """Return the destination that a request asks for, which `succeed` completes."""
     banks = [account.bank for account in user.accounts if account.bank in access.registry.banks]
     bank = fold_bank(request.bank) or (banks[0] if len(banks) == 1 else "")
     check_field("bank", bank in banks, f"must be a bank of {user.name}: {', '.join(banks) or 'there is none'}")
@@ -198,16 +222,6 @@ def _is_in_force(old: PayoutDestination | None, wanted: PayoutDestination | None
     return _is_same(old, wanted) if old and wanted else old is wanted
 
 
-def _succeed(old: PayoutDestination | None, new: PayoutDestination, user: User) -> PayoutDestination:
-    """Return ``new`` as the successor of ``old``. Its time is the later one, even if the clock was set back."""
-    at_us = max(clock.now_us(), void_until_us(user) + 1, old.set_at_us + 1 if old else 0)
-    if old is None:
-        return replace(new, set_at_us=at_us)
-    # Entering the same IBAN twice must not hide a change. Only the payout of a member's request ends it.
-    is_answered = old.source is DestinationSource.MEMBER and not old.requested_at_us
-    return replace(new, set_at_us=at_us, is_changed=old.iban != new.iban or (old.is_changed and not is_answered))
-
-
 # -- the operator's action ------------------------------------------------------
 
 
@@ -229,6 +243,15 @@ async def _check(
 async def _is_set(request: pb.SetPayoutDestinationRequest, scope: Scope) -> bool:
     user, wanted = await _check(request, scope.engine, scope.access)
     return _is_in_force(await scope.engine.query(partial(_load, user.name)), wanted)
+
+
+async def _read_premises(request: pb.SetPayoutDestinationRequest, engine: PaymentEngine, _: Access) -> Premises:
+    """Return the previous IBAN, which a member or a departure can change without an operator's request."""
+    old = await engine.query(partial(_load, name := parse_name(request.user)))
+    iban = old.iban if old else ""
+    if iban == "".join(request.iban.split()).upper():  # The request itself may have set it.
+        return {}
+    return {f"the IBAN of {name}": (iban, old.holder if old else "")}
 
 
 async def _describe(request: pb.SetPayoutDestinationRequest, scope: Scope) -> Description:
@@ -256,6 +279,7 @@ SET_PAYOUT_DESTINATION = Action(
     pb.SetPayoutDestinationRequest,
     subject=lambda request: f"the IBAN of {fold_user(request.user)}",
     describe=_describe,
+    premises=_read_premises,
     admit=lambda request, scope: reauthenticate(request, scope, is_needed=bool(request.iban)),
     is_repeat=_is_set,
 )

@@ -5,6 +5,7 @@ are closed. The task also erases the texts of old debits, which can name somebod
 """
 
 import asyncio
+import secrets
 from collections.abc import Collection, Container
 from functools import partial
 
@@ -12,8 +13,9 @@ from msgspec.structs import replace
 
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED
 from nodes.common.clock import clock
+from nodes.core.closed_loop.payout_destinations import erase, is_void
 from nodes.core.closed_loop.payout_plans import PLAN_LIFETIME_US
-from nodes.core.closed_loop.payout_retention import is_erasable, need_their_owner
+from nodes.core.closed_loop.payout_retention import RETENTION_US, is_erasable, need_their_owner
 from nodes.core.closed_loop.payouts import (
     DestinationSource,
     LeftOut,
@@ -78,7 +80,7 @@ async def erase_due(engine: PaymentEngine, now_us: int) -> bool:
     if expired and is_complete:
         await engine.query(lambda state: state.store.commit(delete_payouts(runs=expired)))
     after = ""
-    while after := await engine.query(partial(_erase_destinations, after)):
+    while after := await engine.query(partial(_erase_destinations, now_us, after)):
         pass
     return is_complete
 
@@ -151,13 +153,24 @@ def _is_wanted(destination: PayoutDestination, user: User) -> bool:
     return bool(destination.requested_at_us)
 
 
-async def _erase_destinations(after: str, state: GatewayState) -> str:
+async def _erase_destinations(now_us: int, after: str, state: GatewayState) -> str:
     """Erase the unneeded destinations of one page, and return the next page's ``after``, or an empty string."""
     page = await state.store.tables.payouts.destinations(after, PAGE)
     users = await state.store.registry.load_users([it.user for it in page])
-    unwanted = [users[it.user] for it in page if it.user in users and not _is_wanted(it, users[it.user])]
+    deleted, voided, unwanted = [], [], []
+    for destination in page:
+        if (user := users.get(destination.user)) is None:
+            deleted.append(destination.user)
+        elif not destination.iban:
+            if now_us >= destination.set_at_us + RETENTION_US:
+                deleted.append(user.name)
+        elif destination.requested_at_us and is_void(destination, user):  # No payout will ever end this request.
+            voided.append(erase(destination, now_us, secrets.token_hex()))
+        elif not _is_wanted(destination, user):
+            unwanted.append(user)
     payouts = await load_payouts(state.store, unwanted)
-    erased = [name for name, own in payouts.items() if not need_their_owner(own)]
-    if erased := erased + [it.user for it in page if it.user not in users]:
-        await state.store.commit(delete_payouts(destinations=erased))
+    deleted += [name for name, own in payouts.items() if not need_their_owner(own)]
+    for changes in save_payouts(destinations=voided), delete_payouts(destinations=deleted):
+        if changes.rows:
+            await state.store.commit(changes)
     return page[-1].user if len(page) == PAGE else ""

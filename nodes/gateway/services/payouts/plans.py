@@ -30,8 +30,14 @@ from nodes.gateway.fields import parse_field
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.bulk_funding.payouts import find_owed
 from nodes.gateway.services.bulk_funding.preview import read_bank
-from nodes.gateway.services.payouts.codec import payout_to_proto, run_to_proto
-from nodes.gateway.services.payouts.records import PAGE, load_payees, load_started_runs, read_pages
+from nodes.gateway.services.payouts.codec import run_to_proto
+from nodes.gateway.services.payouts.records import (
+    PAGE,
+    describe_payouts,
+    load_payees,
+    load_started_runs,
+    read_pages,
+)
 from nodes.rpc.errors import FailedPrecondition, invalid_fields
 from nodes.storage.copy import pages
 from nodes.storage.gateway_changes import GatewayChanges
@@ -53,11 +59,8 @@ async def preview(
     paid, left_out = [it for it in payouts if not it.left_out], [it for it in payouts if it.left_out]
     groups = {PayoutState.PLANNED: paid, PayoutState.LEFT_OUT: left_out}
     totals = {state: _add_up(group) for state, group in groups.items() if group}
-    shown = paid + left_out[:_LEFT_OUT_MAX]
-    names = await read_owner_names(engine, {payout.account for payout in shown})
-    return pb.PreviewPayoutRunResponse(
-        run=run_to_proto(run, totals), payouts=[payout_to_proto(it, names[it.account]) for it in shown]
-    )
+    shown = await describe_payouts(engine, paid + left_out[:_LEFT_OUT_MAX])
+    return pb.PreviewPayoutRunResponse(run=run_to_proto(run, totals), payouts=shown)
 
 
 async def plan(
@@ -169,7 +172,7 @@ async def _find_claims(
         stalls = [account for account in owed_minor if account.endswith(f"@{run.bank}")]
         return [claim(account.partition("@")[0], owed_minor[account]) for account in stalls]
     owed = await read_pages(engine, lambda reader: partial(reader.in_states, [PayoutState.OWED]), lambda it: it.id)
-    requests = [it for it in destinations if it.requested_at_us and it.bank == run.bank]
+    requests = [it for it in destinations if it.iban and it.requested_at_us and it.bank == run.bank]
     return [claim(payout.user, payout.amount_minor, payout.id) for payout in owed if payout.bank == run.bank] + [
         claim(request.user, PAYMENT_MAX) for request in sorted(requests, key=lambda it: it.requested_at_us)
     ]

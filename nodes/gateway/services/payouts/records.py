@@ -1,20 +1,23 @@
 """Reads runs and their payouts, a page at a time, so that payments continue in between."""
 
 import re
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import TypeVar
 
 from interbank.names import fold_user, is_user_name
 from interbank.v1 import payout_pb2 as pb
-from nodes.core.closed_loop.payout_plans import Payee, is_void
-from nodes.core.closed_loop.payouts import Payout, PayoutRun, PayoutState, state_of
+from nodes.common.clock import clock
+from nodes.core.closed_loop.payout_destinations import held_until_us, is_void
+from nodes.core.closed_loop.payout_plans import Payee
+from nodes.core.closed_loop.payouts import LeftOut, Payout, PayoutRun, PayoutState, state_of
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import PAGE_TOKEN_RULE, check_field
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.payouts.codec import destination_to_proto, payout_to_proto, run_to_proto
 from nodes.rpc.errors import NotFound
+from nodes.storage.copy import pages
 from nodes.storage.interface import GatewayStore
 from nodes.storage.payout_tables import PayoutReader
 
@@ -115,13 +118,31 @@ async def list_payouts(engine: PaymentEngine, request: pb.ListPayoutsRequest) ->
 
     page = await engine.read(read)
     found = [it for it in page if run_id in ("", it.run_id) and (not states or state_of(it) in states)]
-    names = await read_owner_names(engine, {payout.account for payout in found})
-    listed = [payout_to_proto(payout, names[payout.account]) for payout in found]
-    if owed := [payout for payout in found if state_of(payout) is PayoutState.OWED]:
-        payees = await engine.read(lambda state: load_payees(state.store, owed))
-        for payout, shown in zip(found, listed, strict=True):
-            payee = payees.get(payout.user) if shown.state == pb.PAYOUT_STATE_OWED else None
-            if payee and payee.destination and not is_void(payee.destination, payee.user):
-                shown.destination.CopyFrom(destination_to_proto(payee.destination))
     next_page_token = page[-1].id if len(page) == _ROWS_PER_READ else ""
-    return pb.ListPayoutsResponse(payouts=listed, next_page_token=next_page_token)
+    return pb.ListPayoutsResponse(payouts=await describe_payouts(engine, found), next_page_token=next_page_token)
+
+
+async def describe_payouts(engine: PaymentEngine, payouts: Sequence[Payout]) -> list[pb.Payout]:
+    """Return some payouts with their owners' names, and say where and from when a waiting one can be paid."""
+    names = await read_owner_names(engine, {payout.account for payout in payouts})
+    described = [payout_to_proto(payout, names[payout.account]) for payout in payouts]
+    waiting = [
+        (payout, message)
+        for payout, message in zip(payouts, described, strict=True)
+        if state_of(payout) is PayoutState.OWED or payout.left_out is LeftOut.MAIL_RESET
+    ]
+
+    async def complete(page: Sequence[tuple[Payout, pb.Payout]], state: ReadState) -> None:
+        payees = await load_payees(state.store, [payout for payout, _ in page])
+        for payout, message in page:
+            if payout.user not in payees:
+                continue
+            user, destination, _ = payees[payout.user]
+            if destination and not is_void(destination, user) and not payout.left_out:
+                message.destination.CopyFrom(destination_to_proto(destination))
+            if until_us := held_until_us(destination, user, clock.now_us()):
+                message.held_until.FromMicroseconds(until_us)
+
+    for page in pages(waiting, PAGE):
+        await engine.read(partial(complete, page))
+    return described

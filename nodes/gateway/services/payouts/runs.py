@@ -13,7 +13,15 @@ from msgspec.structs import replace
 from nodes.common.clock import clock
 from nodes.core.closed_loop.batches import PAYOUT_REASON, account_of, is_final_decline
 from nodes.core.closed_loop.payout_plans import Payee, find_obstacle, is_expired, void_earlier_plans
-from nodes.core.closed_loop.payouts import LeftOut, Payout, PayoutRun, PayoutState, payout_id_of, state_of
+from nodes.core.closed_loop.payouts import (
+    LeftOut,
+    Payout,
+    PayoutDestination,
+    PayoutRun,
+    PayoutState,
+    payout_id_of,
+    state_of,
+)
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind
 from nodes.core.validation import format_payment_id
 from nodes.gateway.batch import GatewayState, ReadState
@@ -107,6 +115,22 @@ async def abandon_run(engine: PaymentEngine, run_id: str) -> None:
                     )
                 await asyncio.sleep(_IN_FLIGHT_POLL_S)
         await _seal(engine, run)
+
+
+async def may_be_withdrawn(engine: PaymentEngine, request: PayoutDestination, state: GatewayState) -> bool:
+    """Return whether a run has withdrawn the money for an open request without recording that, or still may."""
+    store, coordinator = state.store, state.coordinator
+    started_runs = await load_started_runs(store)
+    undecided = _payouts_among([*coordinator.in_flight, *coordinator.contradicted])
+    for payout in await store.tables.payouts.of_users([request.user]):
+        is_answer = payout.run_id in started_runs and payout.requested_at_us == request.requested_at_us
+        if is_answer and state_of(payout) is PayoutState.PLANNED:
+            await load_series(store, [series := Series.of_payout(payout.id)])
+            is_committed = (outcome := series.outcome()) and outcome.is_committed
+            # A run that holds the lock may have checked the request, and be about to order the withdrawal.
+            if is_committed or payout.id in undecided or payout_lock(engine).locked():
+                return True
+    return False
 
 
 async def _list_planned(engine: PaymentEngine, run: PayoutRun) -> list[str]:

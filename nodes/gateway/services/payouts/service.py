@@ -65,8 +65,7 @@ class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
         self, request: pb.CancelPayoutRequestRequest, context: Context
     ) -> pb.CancelPayoutRequestResponse:
         """Withdraw the caller's open request."""
-        await self._destinations.cancel()
-        return pb.CancelPayoutRequestResponse()
+        return await self._destinations.cancel()
 
     async def GetPayoutDestination(
         self, request: pb.GetPayoutDestinationRequest, context: Context

@@ -206,5 +206,3 @@ def add_mail_state(message: pb.User, user: User, mails: Sequence[mail.Mail], reg
         message.mail_state = pb.MAIL_STATE_QUALIFIES
     if mail.is_invited_by_mail(user):
         message.link_expires_at.FromMicroseconds(mail.expiry_us(invitation, user, now_us))
-    if held_until_us := mail.held_until_us(user, now_us):
-        message.payouts_held_until.FromMicroseconds(held_until_us)

@@ -12,8 +12,9 @@ from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED
 from interbank.v1.proposal_pb2 import STEP_STATE_DONE, STEP_STATE_LEFT, ProposalStep
 from nodes.common.clock import clock
 from nodes.core.closed_loop.batches import shorten
-from nodes.core.closed_loop.payout_plans import has_failed, is_held, is_void
-from nodes.core.closed_loop.payouts import LeftOut, Note, Payout
+from nodes.core.closed_loop.payout_destinations import had_iban, held_until_us, is_void
+from nodes.core.closed_loop.payout_plans import has_failed
+from nodes.core.closed_loop.payouts import Note, Payout
 from nodes.core.roles import Role
 from nodes.core.users.registry import Task, User
 from nodes.gateway.access import Access
@@ -24,7 +25,7 @@ from nodes.gateway.registry.idempotency import check_key
 from nodes.gateway.services.users import codec
 from nodes.gateway.services.users.offboarding import PAGE, parse_destination
 from nodes.gateway.services.users.task_progress import find_obstacle, read_balances
-from nodes.presentation.payouts import LEFT_OUT_TEXTS, NOTE_TEXTS
+from nodes.presentation.payouts import NOTE_TEXTS, describe_hold
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from nodes.storage.copy import pages
 
@@ -114,7 +115,7 @@ async def warn_of_replaced_ibans(requests: Sequence[pb.OffboardUserRequest], sta
     ibans, names = {fold_user(request.name): _iban_of(request) for request in requests if request.iban}, []
     for page in pages([*ibans], PAGE):
         stored = await state.store.tables.payouts.load_destinations(page)
-        names += [name for name, own in stored.items() if own.iban != ibans[name]]
+        names += [name for name, own in stored.items() if not had_iban(own, ibans[name])]
     if not names:
         return ""
     return f"This replaces the IBAN of {shorten(sorted(names))}. Confirm that with them, not with the proposer."
@@ -129,12 +130,11 @@ async def describe_destinations(requests: Sequence[pb.OffboardUserRequest], stat
         own = stored.get(fold_user(request.name))
         if request.iban:
             iban = _iban_of(request)
-            other = f". It replaces {own.iban}" if own and own.iban != iban else ""
+            other = f". It replaces {own.iban or 'an erased IBAN'}" if own and not had_iban(own, iban) else ""
             return f"{iban}, {' '.join(request.holder.split())} (entered by staff){other}"
         if own and not is_void(own, users[own.user]):
-            held = (
-                f". {LEFT_OUT_TEXTS[LeftOut.MAIL_RESET]}" if is_held(own, users[own.user], clock.now_us()) else ""
-            )
+            until_us = held_until_us(own, users[own.user], clock.now_us())
+            held = f". {describe_hold(until_us, state.coordinator.time_zone)}" if until_us else ""
             return f"{own.iban}, {own.holder} (entered by {own.set_by}){held}"
         return "No IBAN yet" if any(balance.amount_minor for balance in request.balances) else "Nothing to pay"
 

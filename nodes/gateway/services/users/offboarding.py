@@ -21,6 +21,7 @@ from interbank.v1 import admin_pb2 as pb
 from nodes.common.clock import clock
 from nodes.core.closed_loop.batches import Row
 from nodes.core.closed_loop.payees import PayeeError, parse_payee
+from nodes.core.closed_loop.payout_destinations import succeed
 from nodes.core.closed_loop.payout_retention import need_their_owner
 from nodes.core.closed_loop.payouts import DestinationSource, Payout, PayoutDestination
 from nodes.core.models import BY_OPERATOR, THE_BANK, Decision, Kind, Transaction
@@ -159,10 +160,8 @@ class Offboarder:
             new_claims += [claim for claim in it.claims if claim.id not in known]
             # A repeat must not replace an IBAN that staff have corrected since.
             if (payee := parse_destination(it.request, self._access)) and not (it.is_begun and name in stored):
-                set_at_us = max(now_us, stored[name].set_at_us + 1 if name in stored else 0)
-                terms = name, *payee, DestinationSource.STAFF, set_at_us, why[0], it.request.balances[0].bank
-                is_changed = name in stored and stored[name].iban != payee[0]
-                destinations.append(PayoutDestination(*terms, is_changed))
+                terms = name, *payee, DestinationSource.STAFF, now_us, why[0], it.request.balances[0].bank
+                destinations.append(succeed(stored.get(name), PayoutDestination(*terms), it.user, now_us))
             if not it.is_begun:
                 new = replace(rules.lock(it.user, now_us), fingerprint=it.use.partial_fingerprint)
                 locked.append((it.user, new))

@@ -5,6 +5,7 @@ Each change to the registry runs as a single query of the engine, so no other ch
 
 import asyncio
 import hmac
+import secrets
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
@@ -22,6 +23,7 @@ from interbank.v1 import admin_pb2 as pb
 from interbank.v1 import admin_pb2_grpc, checkout_pb2
 from interbank.v1.activation_pb2 import ActivationLink
 from nodes.common.clock import clock
+from nodes.core.closed_loop import payout_destinations
 from nodes.core.closed_loop.payouts import DestinationSource, PayoutState
 from nodes.core.models import BY_OPERATOR
 from nodes.core.roles import Role
@@ -78,7 +80,7 @@ from nodes.rpc.context import Caller, Context, current_caller, peer_host
 from nodes.rpc.errors import Aborted, FailedPrecondition, NotFound
 from nodes.security.provider_check import REDIRECT_URIS_MAX, check_provider
 from nodes.storage.gateway_changes import GatewayChanges
-from nodes.storage.gateway_tables import delete_payouts
+from nodes.storage.gateway_tables import save_payouts
 from nodes.storage.registry_change import changed_display_names
 from nodes.storage.registry_tables import USERS_NOTE, RegistryWrites
 
@@ -653,7 +655,8 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             )
             destination = await state.store.tables.payouts.load_destination(name)
             if destination and destination.source is DestinationSource.MEMBER:  # A thief may have entered it.
-                await state.store.commit(delete_payouts(destinations=[name]))
+                erased = payout_destinations.erase(destination, now_us, secrets.token_hex())
+                await state.store.commit(save_payouts(destinations=[erased]))
             # The thief may hold the mailbox, and would get back in after the next activation.
             new = replace(rules.secure(old, now_us), fingerprint=use.fingerprint, mail_links_off=True)
             if request.invite:  # Enabling the user must wait until a thief's mandates are revoked.
@@ -837,11 +840,14 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             for user in users
         ]
         payouts = await claims.load_payouts(state.store, users)
+        destinations = await state.store.tables.payouts.load_destinations(payouts)
         mails = defaultdict[str, list[Mail]](list)
         for mail in await state.store.tables.mail.of_users({user.name for user in users}):
             mails[mail.user].append(mail)
         for user, message in zip(users, described, strict=True):
             codec.add_mail_state(message, user, mails[user.name], self._registry)
+            if until_us := payout_destinations.held_until_us(destinations.get(user.name), user, clock.now_us()):
+                message.payouts_held_until.FromMicroseconds(until_us)
             message.owed_minor = claims.sum_owed(payouts[user.name])
             if task := await describe_task(user, self._registry.banks, state):
                 message.task.CopyFrom(task)

@@ -44,8 +44,10 @@ async def find_status(console: Console, session: Session) -> pb.GetPayoutStatusR
 
 
 @router.get("")
-async def show_payouts(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
-    """Show the open request or the form for one, and the latest payouts."""
+async def show_payouts(
+    request: Request, console: CurrentConsole, session: CurrentSession, too_late: bool = False
+) -> Response:
+    """Show the open request or the form for one, and the latest payouts. ``too_late`` follows a cancellation."""
     status = await _read_status(console, session)
     query = payment_pb2.GetBalanceRequest(include_top_up_instructions=True, include_display_name=True)
     funds = await session.call(console, lambda gateway: gateway.payments.GetBalance, query)
@@ -55,8 +57,8 @@ async def show_payouts(request: Request, console: CurrentConsole, session: Curre
     return page(
         request,
         "payout.html.j2",
-        destination=status.destination,
-        held_until=status.held_until if status.HasField("held_until") else None,
+        status=status,
+        is_too_late=too_late,
         payouts=[(payout, _describe_state(payout, zone)) for payout in status.payouts],
         balances=[balance for balance in funds.balances if balance.account in offered],
         funds=funds,
@@ -94,5 +96,5 @@ async def request_payout(  # noqa: PLR0913
 async def cancel_request(console: CurrentConsole, session: CurrentSession) -> Response:
     """Withdraw the member's open request."""
     order = pb.CancelPayoutRequestRequest()
-    await session.call(console, lambda gateway: gateway.payouts.CancelPayoutRequest, order)
-    return load_page(router.prefix)
+    result = await session.call(console, lambda gateway: gateway.payouts.CancelPayoutRequest, order)
+    return load_page(f"{router.prefix}?too_late=true" if result.is_too_late else router.prefix)

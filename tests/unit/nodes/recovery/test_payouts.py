@@ -119,7 +119,8 @@ def test_later_destinations_and_requests_are_erased_and_reported(site):
     with thief(site) as nodes:
         ask(nodes, "alice", 1, nodes.now_us), ask(nodes, "bob", nodes.now_us, nodes.now_us)
     assert go_back(site).step_back.repairs == {Repair.PAYOUT_DESTINATION: ["alice", "bob"]}
-    assert [(it.user, it.requested_at_us) for it in read(site, lambda it: it.destinations())] == [("alice", 0)]
+    alice, bob = read(site, lambda it: it.destinations())
+    assert (bool(alice.iban), alice.requested_at_us, bob.iban, bob.holder) == (True, 0, "", "")
 
 
 def test_a_later_run_that_nobody_has_downloaded_is_dropped_and_its_requests_are_open_again(site):

@@ -15,6 +15,7 @@ from nodes.core.users.mail import MailKind, address_in
 from nodes.gateway.services.credentials.activation import ActivationService
 from nodes.gateway.services.mail import outbox
 from nodes.gateway.services.mail.link_requests import OVERALL, PER_MEMBER, PER_SOURCE, LinkRequests
+from nodes.gateway.services.payouts.erasure import erase_due
 from nodes.presentation.users import INVITED, LINK_EXPIRED, describe_status
 from nodes.rpc.errors import ResourceExhausted
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
@@ -152,6 +153,22 @@ async def test_everybody_else_keeps_the_ceremony(office, fields):
     assert link.token
     assert not link.is_mailed
     assert not await office.request_link("omar")
+
+
+async def test_a_link_voids_a_payout_request_and_both_the_page_and_the_notice_say_so(office):
+    office.gateway.engine.banks.connections["HDFC"].balances = [{"status": "ACCOUNT_STATUS_ACTIVE"}]
+    await office.call("nina", "RequestPayout", iban="DE02120300000000202051", holder="Nina", password="nina123")
+    [token] = await office.request_link()
+    assert (await office.call(CONSOLE, "CheckActivation", token=token)).voids_payout_request
+    session = office.as_token((await office.use(token, start_session=True)).login.token)
+    await erase_due(office.gateway.engine, clock.now_us())
+    [notice] = await deliver(office.gateway)
+    assert notice.has_lost_request
+    assert (await office.call(session, "GetPayoutStatus")).HasField("voided_request_at")
+    again = await office.call(
+        session, "RequestPayout", iban="AT611904300234573201", holder="Nina", password=PASSWORD
+    )
+    assert again.destination.is_changed
 
 
 async def test_asking_changes_nothing_and_using_a_link_resets_the_login(office, advance):

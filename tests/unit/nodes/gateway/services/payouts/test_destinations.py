@@ -1,13 +1,18 @@
 """Only the member herself, with more than her session, or two operators can choose where money is paid out."""
 
+from functools import partial
+
 import pytest
 
 from interbank.v1 import admin_pb2, proposal_pb2
 from interbank.v1 import payout_pb2 as pb
+from nodes.common.clock import clock
 from nodes.core.closed_loop.payouts import LeftOut, Payout
 from nodes.core.users.registry import Bank
 from nodes.gateway.auth.login_limiter import PER_USER_AND_SOURCE
 from nodes.gateway.services.payouts.destinations import Destinations
+from nodes.gateway.services.payouts.erasure import erase_due
+from nodes.rpc.context import set_caller
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from nodes.storage.gateway_tables import save_payouts
 from tests.support.gateway.administered import BANKS, hash_cheaply
@@ -15,10 +20,12 @@ from tests.support.gateway.bank_statements import IBAN as OPERATORS
 from tests.support.gateway.calling import Passkeys, refusal
 from tests.support.gateway.desk import AS_DAVE
 from tests.support.gateway.desk import desk as desk
+from tests.support.gateway.engine import OPERATOR
 from tests.support.gateway.enrolling import CONSOLE
 from tests.support.registry import banks_request
 
 HERS, THIEFS = "DE02120300000000202051", "AT611904300234573201"
+DAY_US = 86_400 * 10**6
 PAYEE = {"iban": HERS, "holder": "Carol Müller"}
 ASK = PAYEE | {"password": "carol123"}
 SET = PAYEE | {"user": "bob", **AS_DAVE}
@@ -108,7 +115,65 @@ async def test_cancelling_or_securing_erases_the_members_iban(wallet):
     for undo in lambda: wallet.call("carol", "CancelPayoutRequest"), lambda: wallet.secure("carol"):
         await wallet.call("carol", "RequestPayout", **ASK)
         await undo()
-        assert await stored(wallet.gateway) is None
+        kept = str(await stored(wallet.gateway))
+        assert (HERS in kept, "Müller" in kept) == (False, False)
+
+
+async def cancel(wallet):
+    await wallet.call("carol", "CancelPayoutRequest")
+
+
+async def secure(wallet):
+    await wallet.secure("carol")
+    await wallet.gateway.change("carol", password_hash=hash_cheaply("carol123"))
+
+
+async def remove(wallet):
+    await Destinations(wallet.gateway.engine, wallet.gateway.access).set(as_administrator(user="carol"))
+
+
+def as_administrator(**fields):
+    set_caller(OPERATOR)
+    return pb.SetPayoutDestinationRequest(actor="root", reason="why", **fields)
+
+
+async def tidy_up(wallet):
+    await erase_due(wallet.gateway.engine, clock.now_us() + 29 * DAY_US)
+
+
+@pytest.mark.parametrize("end", [cancel, secure, remove])
+@pytest.mark.parametrize(
+    ("ibans", "is_changed"),
+    [
+        ([HERS, HERS], False),
+        ([HERS, THIEFS], True),
+        ([HERS, THIEFS, THIEFS], True),
+        ([HERS, THIEFS, THIEFS, THIEFS], True),
+    ],
+)
+async def test_ending_a_request_and_asking_again_hides_no_change_and_invents_none(wallet, end, ibans, is_changed):
+    for iban in ibans[:-1]:
+        await wallet.call("carol", "RequestPayout", **ASK | {"iban": iban})
+        await end(wallet)
+        await tidy_up(wallet)
+    asked = await wallet.call("carol", "RequestPayout", **ASK | {"iban": ibans[-1]})
+    assert asked.destination.is_changed == is_changed
+
+
+async def test_nothing_is_left_of_a_cancelled_request_after_30_days(wallet):
+    await wallet.call("carol", "RequestPayout", **ASK)
+    await cancel(wallet)
+    await erase_due(wallet.gateway.engine, clock.now_us() + 30 * DAY_US + 1)
+    assert await stored(wallet.gateway) is None
+
+
+@pytest.mark.parametrize(("end", "must_ask_again"), [(cancel, False), (secure, True), (remove, True)])
+async def test_a_member_is_told_of_a_request_that_somebody_else_has_ended(wallet, end, must_ask_again):
+    await wallet.call("carol", "RequestPayout", **ASK)
+    await end(wallet)
+    assert (await wallet.call("carol", "GetPayoutStatus")).HasField("voided_request_at") == must_ask_again
+    await wallet.call("carol", "RequestPayout", **ASK)
+    assert not (await wallet.call("carol", "GetPayoutStatus")).HasField("voided_request_at")
 
 
 async def test_a_request_that_a_recovery_revives_after_securing_stays_void(wallet):
@@ -191,7 +256,19 @@ async def test_only_staff_remove_a_stalls_iban(office):
     removal = await office.propose("SetPayoutDestination", user="bob", reason="why")
     assert await stored(office.gateway, "bob")
     await office.accept(removal)
-    assert await stored(office.gateway, "bob") is None
+    assert not (await stored(office.gateway, "bob")).iban
+    await office.accept(await office.propose("SetPayoutDestination", **SET | {"iban": THIEFS}))
+    assert (await stored(office.gateway, "bob")).is_changed
+
+
+async def test_the_removal_of_an_iban_is_cancelled_if_its_member_enters_another(desk):
+    open_account(desk.gateway)
+    ask = partial(desk.call, await desk.log_in("bob"), "RequestPayout", holder="Bob", password="bob123")
+    await ask(iban=THIEFS)
+    removal = await desk.propose("SetPayoutDestination", user="bob", reason="why")
+    await ask(iban=HERS)
+    assert (await desk.accept(removal)).state == proposal_pb2.PROPOSAL_STATE_CANCELLED
+    assert (await stored(desk.gateway, "bob")).iban == HERS
 
 
 async def test_staff_cannot_set_the_iban_of_a_cashier_or_of_a_member_unless_she_has_left_and_is_owed(office):

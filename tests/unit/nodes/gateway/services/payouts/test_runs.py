@@ -396,6 +396,46 @@ async def test_a_proposal_is_cancelled_once_a_later_run_has_voided_its_plan(desk
     assert (await office.accept(proposal)).state == proposal_pb2.PROPOSAL_STATE_CANCELLED
 
 
+async def is_cancelled_too_late(desk, user):
+    return (await desk.call(await desk.log_in(user), "CancelPayoutRequest")).is_too_late
+
+
+async def test_a_member_learns_that_she_has_cancelled_too_late_at_every_stage_of_her_withdrawal(desk, office):
+    await office.ask("bob")
+    run_id, office.bank.is_silent = await office.plan(), True
+    task = await desk.begin(office.start(run_id))
+    assert await is_cancelled_too_late(desk, "bob")
+    task.cancel()
+    await asyncio.wait([task])
+    assert await is_cancelled_too_late(desk, "bob")
+    office.bank.respond()
+    await settle(office.engine)
+    assert (await office.outcomes(run_id), await is_cancelled_too_late(desk, "bob")) == ({"bob": "PLANNED"}, True)
+    await office.start(run_id)
+    assert (await office.outcomes(run_id), await is_cancelled_too_late(desk, "bob")) == ({"bob": "OPEN"}, True)
+
+
+async def test_a_member_whom_an_interrupted_run_has_not_reached_can_still_cancel(desk, office, interrupted):
+    outcomes = await office.outcomes(interrupted.payout_run_id)
+    [waiting] = [user for user, outcome in outcomes.items() if outcome == "PLANNED"]
+    assert [await is_cancelled_too_late(desk, waiting) for _ in range(2)] == [False, False]
+    office.engine.coordinator.connected["HDFC"] = True
+    await office.accept(interrupted)
+    assert (await office.outcomes(interrupted.payout_run_id))[waiting] == "REQUEST_ENDED"
+
+
+async def test_the_approver_sees_a_changed_iban_although_its_request_was_cancelled(desk, office):
+    bob = await desk.log_in("bob")
+    ask = partial(desk.call, bob, "RequestPayout", holder="Bob", password="bob123")
+    await ask(iban=IBANS["bob"])
+    await office.start(await office.plan())
+    await office.change("bob", Kind.DEPOSIT, 5)
+    await ask(iban=THIEF)
+    await desk.call(bob, "CancelPayoutRequest")
+    await ask(iban=THIEF)
+    assert [list(payout.notes) for payout in await office.preview()] == [[pb.PAYOUT_NOTE_CHANGED_IBAN]]
+
+
 async def test_an_old_or_incomplete_plan_cannot_be_started(office):
     await office.ask("bob")
     run = await office.read("load_run", await office.plan())

@@ -345,3 +345,30 @@ async def test_the_approver_is_warned_if_the_last_transfer_to_a_leavers_iban_fai
     await desk.require(second_approver=True)
     details = (await desk.propose(method, **fields)).details
     assert [it for it in details if it.is_warning and NOTE_TEXTS[Note.FAILED_BEFORE] in str(it)]
+
+
+async def test_a_departure_does_not_hide_that_the_member_has_changed_her_iban(desk):
+    changed = PayoutDestination("bob", IBAN, "Bob", DestinationSource.MEMBER, 2, "bob", "HDFC", True, 2)
+    await commit(desk, save_payouts(destinations=[changed]))
+    await desk.call(desk.dave, "OffboardUser", **BOB, **PAYEE, **WHY)
+    [payout] = (await desk.call(desk.dave, "PreviewPayoutRun", bank="HDFC")).payouts
+    assert Note.CHANGED_IBAN.bit_length() in payout.notes
+
+
+@pytest.mark.parametrize(("has_own_iban", "payee"), [(True, {}), (True, PAYEE), (False, PAYEE), (False, {})])
+async def test_a_leavers_pages_show_a_hold_exactly_if_the_run_applies_it(desk, has_own_iban, payee):
+    async def use_link(state):
+        [old] = (await state.store.registry.load_users(["bob"])).values()
+        new = replace(old, mail_reset_at_us=clock.now_us() - 1)
+        await desk.gateway.registry.commit_users(state, desk.dave, ("bob", "link"), [(old, new)], {})
+
+    await desk.gateway.engine.query(use_link)
+    if has_own_iban:
+        own = PayoutDestination("bob", IBAN, "Bob", DestinationSource.MEMBER, clock.now_us(), "bob", "HDFC")
+        await commit(desk, save_payouts(destinations=[own]))
+    await desk.call(desk.dave, "OffboardUser", **BOB, **payee, **WHY)
+    [previewed] = (await desk.call(desk.dave, "PreviewPayoutRun", bank="HDFC")).payouts
+    [owed] = (await desk.call(desk.dave, "ListPayouts", user="bob")).payouts
+    assert (previewed.left_out == LeftOut.MAIL_RESET) == (has_own_iban and not payee)
+    assert previewed.HasField("held_until") == (has_own_iban and not payee)
+    assert (await desk.gateway.users())["bob"].payouts_held_until == owed.held_until == previewed.held_until
