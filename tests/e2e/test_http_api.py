@@ -743,9 +743,22 @@ def test_a_second_export_of_the_same_payments_is_refused_unless_forced(cluster, 
     assert [problem(post_file(alice, declined, key))[1] for key in ("try", "retry")] == ["payments_declined"] * 2
 
 
+def test_a_corrected_file_under_a_new_name_is_refused_with_the_lines_that_were_paid(cluster, alice, bob):
+    payments, before = [("bob@HDFC", "0.11"), ("bob@HDFC", "0.12"), ("bob@HDFC", "0.13")], balance(bob, "HDFC")
+    assert post_file(alice, csv_file("alice@SBI", payments), "wages").status_code == 200
+    payments[1] = "bob@HDFC", "0.21"
+    (cluster.folder / "corrected.xml").write_bytes(content := pain001_file("corrected", "alice@SBI", payments))
+    response = post_file(alice, content)
+    assert problem(response)[:3] == (422, "duplicate_file", "no")
+    assert [mistake["line"] for mistake in response.json()["mistakes"]] == [1, 2, 4]
+    [result], _ = pay_files(cluster, "corrected.xml", expect=1)
+    assert re.findall(r"line (\d+)", result["error"]) == ["2", "4"]
+    assert balance(bob, "HDFC") == before + 36
+
+
 def test_a_creditor_reference_reaches_the_payee(alice, bob):
     structured = b"</Ustrd><Strd><CdtrRefInf><Ref>RF18539007547034</Ref></CdtrRefInf></Strd>"
-    content = pain001_file("reference", "alice@SBI", [(IBAN, "1")]).replace(b"</Ustrd>", structured)
+    content = pain001_file("reference", "alice@SBI", [(IBAN, "1.50")]).replace(b"</Ustrd>", structured)
     single = pay(alice, memo="Salary", creditor_reference="RF18539007547034").json()
     assert single["creditor_reference"] == "RF18539007547034"
     for sent in single, post_file(alice, content).json()["outcomes"][0]:
@@ -875,7 +888,7 @@ client.pay_file("killed.csv", "killed", progress=lambda *_: os.kill(os.getpid(),
 
 @pytest.mark.slow
 def test_a_file_stops_at_an_outage_and_continues_after_it(cluster, alice):
-    content = csv_file("alice@SBI", [("bob@HDFC", "0.01")] * 1100)
+    content = csv_file("alice@SBI", [("bob@HDFC", "0.02")] * 1100)
     (cluster.folder / "outage.csv").write_bytes(content)
     cluster.run("chaos", "kill", "SBI")
     assert alice.get("/v1/balances").json()["unavailable_banks"] == ["SBI"]
