@@ -165,6 +165,10 @@ class Cluster:
         """Let a member ask for her balance."""
         self.call("RequestPayout", by=self.log_in(user), iban=iban, holder=user, password=_PASSWORD)
 
+    def start_run(self, run_id: str) -> None:
+        """Start a planned payout run, or finish it."""
+        self.call("StartPayoutRun", run_id=run_id, actor="eve")
+
     def close_month(self) -> None:
         """Let the gateway's schedule close the open window, which must be due."""
         windows = len(self._state.windows.closed)

@@ -5,16 +5,15 @@ from collections.abc import Callable
 from copy import deepcopy
 from datetime import date, datetime, time
 from functools import cached_property
-from pathlib import Path
 from random import Random
-from uuid import UUID
 
 import pytest
 
 from interbank.v1 import bank_statement_pb2 as pb
 from nodes.rpc.errors import RpcError
 from tests.simulation.books import checks
-from tests.simulation.books.cluster import Cluster, Killed, running_cluster
+from tests.simulation.books.cluster import Cluster, Killed
+from tests.simulation.books.history import FIRST_DAY, IBANS, WHY, History
 from tests.simulation.books.model import (
     BANK,
     CASH_BANK,
@@ -35,23 +34,18 @@ from tests.simulation.books.model import (
 )
 from tests.simulation.books.real_bank import MEMBERS, RealBank
 
-_FIRST_DAY = date(2026, 3, 22)
-"""A short run still crosses the end of a month, and the start of daylight saving time."""
 _CUSTOMERS = (*MEMBERS, f"dora@{CASH_BANK}", *STALLS)
-_WHY = {"actor": "eve", "reason": "a test"}
 _DISPOSITIONS = "CASH_PAID_IN", "OWN_MONEY", "SENT_BACK", "DEPOSITED_BY_HAND"
-_IBANS = "DE02120300000000202051", "DE02500105170137075030", "DE02100500000054540402"
 _STEPS_PER_DAY = 5
 
 
-class Play:
-    """One history. ``seen`` counts what has happened in it, and ``story`` tells it."""
+class Play(History):
+    """One history, which `Model` judges."""
 
     def __init__(self, cluster: Cluster, random: Random) -> None:
-        self.seen, self.story = Counter[str](), list[str]()
-        self._cluster, self._random, self._bank, self._model = cluster, random, RealBank(random), Model()
-        self._today = _FIRST_DAY
-        self._first_day = _FIRST_DAY + random.randrange(1, 4) * DAY
+        super().__init__(cluster, random)
+        self._bank, self._model = RealBank(random), Model()
+        self._first_day = FIRST_DAY + random.randrange(1, 4) * DAY
         """The day with which staff begin their first statement."""
         self._ordered, self._forged = set[str](), Counter[Key]()
         self._rejected: list[Payout] = []
@@ -87,9 +81,7 @@ class Play:
                 self._cluster.set_time(datetime.combine(self._today, time(hour, 30), ZONE))
                 for _entry in range(self._random.choice((0, 0, 1, 3))):
                     self._bank.book(self._today)
-                [step] = self._random.choices(list(self._steps), self._steps.values())
-                self._note(step.__name__.strip("_").replace("_", " "))
-                step()
+                self._take_step(self._steps)
                 self._check()
                 self._moments_us.append(self._cluster.now_us)
             self._begin_next_day()
@@ -97,10 +89,6 @@ class Play:
         assert self._import([self._export(self._start)]), "the whole account is refused"
         assert not count_keys(self._bank.entries[self._start.position :]) - self._model.records.counted
         self._check(is_thorough=True)
-
-    def _note(self, event: str, details: object = "") -> None:
-        self.seen[event] += 1
-        self.story.append(f"{self._today} {event} {details}")
 
     def _check(self, *, is_thorough: bool = False) -> None:
         """Check the present and one closed window, or else all windows with their items."""
@@ -136,14 +124,11 @@ class Play:
     def _open(self, account: str, opening_minor: int, merchant: dict | None = None) -> None:
         name, bank = account.split("@")
         accounts = [{"bank": bank, "opening_minor": opening_minor}]
-        self._cluster.add_user(name, accounts=accounts, merchant=merchant, **_WHY)
+        self._cluster.add_user(name, accounts=accounts, merchant=merchant, **WHY)
 
     def _join(self) -> None:
         self._open(guest := f"guest{len(self.story)}@{BANK}", 700)
         self._transfer(guest, STALLS[0], 300)
-
-    def _new_id(self) -> str:
-        return str(UUID(int=self._random.getrandbits(128), version=4))
 
     def _amount_minor(self) -> int:
         return self._random.randrange(100, 3000, 50)
@@ -206,15 +191,12 @@ class Play:
     def _export(self, start: Cut, end: Cut | None = None) -> File:
         return self._bank.export(start, max(start, end or self._bank.end_of(self._today)))
 
-    def _some_day(self, first: date, last: date) -> date:
-        return min(last, first + self._random.randint(0, max(0, (last - first).days)) * DAY)
-
     def _choose_start(self, end: Cut | None) -> Cut:
         """Return where a download begins, after files that have reached ``end``."""
         bank = self._bank
         if end is None:
             return self._start
-        earlier, later = self._some_day(_FIRST_DAY, end.day), min(self._today, end.day + 2 * DAY)
+        earlier, later = self._some_day(FIRST_DAY, end.day), min(self._today, end.day + 2 * DAY)
         next_day = bank.start_of(min(self._today, end.day + DAY))
         starts = end, next_day, bank.start_of(end.day), bank.start_of(earlier), bank.start_of(later)
         return self._random.choice((*starts, bank.middle_of(max(earlier, self._first_day))))
@@ -376,7 +358,7 @@ class Play:
             if state != pb.BANK_TRANSFER_STATE_REVERSAL and self._random.random() < 0.4:
                 self._note("assignment", row)
                 account = self._random.choice((*MEMBERS, STALLS[0], next(iter(FLOATS_MINOR))))
-                self._cluster.call("ResolveTransfer", id=entry_id, account=account, despite_reversal=True, **_WHY)
+                self._cluster.call("ResolveTransfer", id=entry_id, account=account, despite_reversal=True, **WHY)
                 continue
             usual = {"cash paid in": "CASH_PAID_IN", "own money": "OWN_MONEY"}.get(row.entry.kind)
             self._dismiss(entry_id, usual or self._random.choice(_DISPOSITIONS))
@@ -398,7 +380,7 @@ class Play:
         row.disposition = disposition
         self._note("dismissal", row)
         self._cluster.call(
-            "ResolveTransfer", id=entry_id, disposition=f"TRANSFER_DISPOSITION_{disposition}", **_WHY
+            "ResolveTransfer", id=entry_id, disposition=f"TRANSFER_DISPOSITION_{disposition}", **WHY
         )
 
     # -- payouts ----------------------------------------------------------------
@@ -407,18 +389,18 @@ class Play:
     def _pay_out(self) -> None:
         """Pay out some members. Their balances first get a last digit that no other entry has."""
         cluster, random = self._cluster, self._random
-        for account, iban in random.sample([*zip(MEMBERS, _IBANS, strict=True)], random.randint(1, 3)):
+        for account, iban in random.sample([*zip(MEMBERS, IBANS, strict=True)], random.randint(1, 3)):
             odd_minor = (3 - self._model.balances_minor()[account]) % 10
             self._change("DEPOSIT", account, 10 * random.randrange(10, 900) + odd_minor)
             cluster.request_payout(account.partition("@")[0], iban)
         run = cluster.call("PlanPayoutRun", bank=BANK, actor="eve").run
         cluster.commits_left = random.choice((None, random.randrange(8)))
         try:
-            cluster.call("StartPayoutRun", run_id=run.id, actor="eve")
+            cluster.start_run(run.id)
         except Killed:
             self._note("killed payout run")
             self._check_payout_movements()
-            cluster.call("StartPayoutRun", run_id=run.id, actor="eve")
+            cluster.start_run(run.id)
         self._check_payout_movements()
         cluster.call("DownloadPayoutFile", run_id=run.id, actor="eve")
         listed = sorted(cluster.call("ListPayouts", run_id=run.id).payouts, key=lambda payout: payout.account)
@@ -446,7 +428,7 @@ class Play:
             self._note(f"{'rejected' if payout in self._rejected else 'returned'} payout resolved", (payout, how))
             resolution = f"PAYOUT_RESOLUTION_{'PUT_BACK' if how == 'put back' else 'PAID_BY_HAND'}"
             fields = {"payout_ids": [payout.id], "resolution": resolution, "is_cash": how == "cash"}
-            self._cluster.call("ResolvePayouts", **fields, **_WHY)
+            self._cluster.call("ResolvePayouts", **fields, **WHY)
             self._model.resolved[payout] = how, self._open_window()
             self._check_payout_movements()
             self._back_up()
@@ -489,15 +471,3 @@ class Play:
             self._note("lost record of a credit")
         self._model.records, self._model.cash = self._shipped.records, self._shipped.cash
         self._back_up()
-
-
-def play(seed: int, days: int, root: Path) -> Counter[str]:
-    """Play one history in an empty directory, and return what has happened. An error's notes tell the story."""
-    with running_cluster(root, datetime.combine(_FIRST_DAY, time(), ZONE)) as cluster:
-        game = Play(cluster, Random(seed))
-        try:
-            game.run(days)
-        except Exception as error:
-            error.add_note("\n".join([*game.story, f"This was seed {seed} with {days} days."]))
-            raise
-        return game.seen

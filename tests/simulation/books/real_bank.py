@@ -74,6 +74,20 @@ class RealBank:
             amount_minor, reference = -recalls.amount_minor, recalls.reference
         self.entries.append(Entry(Key(day, amount_minor, reference), kind, len(self.entries), recalls))
 
+    def add(self, day: date, kind: str, amount_minor: int, reference: str = "") -> None:
+        """Add exactly this entry. The amount of a debit is negative."""
+        self.entries.append(Entry(Key(day, amount_minor, reference), kind, len(self.entries)))
+
+    def move(self, amount_minor: int, day: date) -> None:
+        """Give the only top-up of an amount another date."""
+        [entry] = (it for it in self.entries if it.kind == "top-up" and it.key.amount_minor == amount_minor)
+        self.entries.remove(entry)
+        self.entries.insert(self.end_of(day).position, entry._replace(key=entry.key._replace(day=day)))
+
+    def send(self, day: date, payout: Payout) -> None:
+        """Book the transfer of one payout."""
+        self._book_order(day, "payout", -payout.amount_minor, Order((payout,)))
+
     def execute(self, day: date, payouts: list[Payout], message_id: str) -> list[Payout]:
         """Book a payout file as one debit or as several, and return the payouts that were not sent."""
         random = self._random

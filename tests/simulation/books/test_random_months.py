@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from tests.simulation.books.play import play
+from tests.simulation.books.play import Play
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci]
 
@@ -28,7 +28,7 @@ RARE_EVENTS = {
 def test_the_reconciliation_equals_the_models_and_each_transfer_is_credited_once_or_listed(tmp_path_factory):
     seen = Counter()
     for seed in range(RUNS_MAX):
-        seen += play(seed, DAYS, tmp_path_factory.mktemp("books"))
+        seen += Play.play(seed, DAYS, tmp_path_factory.mktemp("books"))
         if seed + 1 >= RUNS_MIN and seen.keys() >= RARE_EVENTS:
             return
     pytest.fail(f"no history has contained {RARE_EVENTS - seen.keys()}")
