@@ -108,7 +108,8 @@ class FundingServiceServicer(object):
 
         - `INVALID_ARGUMENT`: a field or a row is invalid. No money was moved.
         - `FAILED_PRECONDITION`: the batch is waiting for a second operator (see `ProposalService`), a row
-        contradicts what has been committed, or a payout exceeds what is owed. No money was moved.
+        contradicts what has been committed, a row without a row ID equals a committed row that had one, or a payout
+        exceeds what is owed. No money was moved.
         - `UNAVAILABLE`: some rows are left because a bank is unavailable. Repeat the request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -144,7 +144,8 @@ class FundingServiceStub(typing.Generic[_FundingServicePreviewBatchType, _Fundin
 
     - `INVALID_ARGUMENT`: a field or a row is invalid. No money was moved.
     - `FAILED_PRECONDITION`: the batch is waiting for a second operator (see `ProposalService`), a row
-      contradicts what has been committed, or a payout exceeds what is owed. No money was moved.
+      contradicts what has been committed, a row without a row ID equals a committed row that had one, or a payout
+      exceeds what is owed. No money was moved.
     - `UNAVAILABLE`: some rows are left because a bank is unavailable. Repeat the request.
     """
 
@@ -217,7 +218,8 @@ class FundingServiceServicer(metaclass=abc.ABCMeta):
 
         - `INVALID_ARGUMENT`: a field or a row is invalid. No money was moved.
         - `FAILED_PRECONDITION`: the batch is waiting for a second operator (see `ProposalService`), a row
-          contradicts what has been committed, or a payout exceeds what is owed. No money was moved.
+          contradicts what has been committed, a row without a row ID equals a committed row that had one, or a payout
+          exceeds what is owed. No money was moved.
         - `UNAVAILABLE`: some rows are left because a bank is unavailable. Repeat the request.
         """
 

@@ -331,12 +331,8 @@ class Batch:
     ) -> str:
         if funds is None:
             return "does not exist"
-        # Nothing else shows that a file has lost its column of row IDs since an earlier run.
-        if any(not row.row_id and (row.account, row.amount_minor, row.reason) in lookalikes for row in rows):
-            return (
-                "already has a transaction with this amount and reason, from a file with the column id: add that"
-                " column, or give another reason if this row is new"
-            )
+        if problem := find_lost_row_id(rows, lookalikes):
+            return problem
         if not funds.is_active:
             return "is frozen or closed: unfreeze it, or remove the row"
         if any(row.amount_minor > PAYMENT_MAX for row in rows):
@@ -437,6 +433,19 @@ def is_final_decline(decision: Decision, proposed_after: int) -> bool:
     return (
         not decision.is_committed and decision.reason not in PASSING_REASONS and decision.sequence > proposed_after
     )
+
+
+def find_lost_row_id(rows: Iterable[Row], lookalikes: Container[tuple[str, int, str]]) -> str:
+    """Return what is wrong with an account whose rows may repeat those of a file with row IDs, or an empty string.
+
+    Nothing else shows that a file has lost its column of row IDs since an earlier run.
+    """
+    if any(not row.row_id and (row.account, row.amount_minor, row.reason) in lookalikes for row in rows):
+        return (
+            "already has a transaction with this amount and reason, from a file with the column id: add that"
+            " column, or give another reason if this row is new"
+        )
+    return ""
 
 
 def is_derived_id(payment_id: str) -> bool:

@@ -19,7 +19,12 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.bulk_funding.codec import parse_batch, parse_run, parse_whole_balances
 from nodes.gateway.services.bulk_funding.payouts import check_payout
-from nodes.gateway.services.bulk_funding.preview import match_batch, preview_batch, refuse_contradictions
+from nodes.gateway.services.bulk_funding.preview import (
+    match_batch,
+    preview_batch,
+    refuse_contradictions,
+    refuse_lost_row_ids,
+)
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
 from nodes.presentation.declines import explain_decline
 
@@ -29,6 +34,7 @@ async def _describe(request: RunBatchRequest, scope: Scope) -> Description:
     batch = parse_run(request, currency)
     await match_batch(engine, batch)
     refuse_contradictions(batch)
+    await refuse_lost_row_ids(engine, batch)
     owed_minor = await check_payout(engine, batch) if batch.window else {}
     rows, left = [it.row for it in batch.rows], [it.row for it in batch.rows if it.is_left]
     total = batch.money(sum(row.amount_minor for row in rows))
@@ -48,7 +54,7 @@ async def _describe(request: RunBatchRequest, scope: Scope) -> Description:
     for account in sorted(whole_balances):
         batch.mark_whole_balance(account)
     await preview_batch(engine, batch)
-    # The console proposes no list that has errors, but an operator can also call the gateway directly.
+    # The remaining errors are rows that their banks will decline, unless something changes until then.
     warnings = limit([progress.error for progress in batch.rows if progress.error]) + batch.list_warnings()
     if batch.window:
         warnings += limit(

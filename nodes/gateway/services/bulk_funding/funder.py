@@ -30,7 +30,7 @@ from nodes.gateway.services.bulk_funding.attempts import (
     scan_committed,
 )
 from nodes.gateway.services.bulk_funding.codec import parse_row
-from nodes.gateway.services.bulk_funding.preview import match_batch, refuse_contradictions
+from nodes.gateway.services.bulk_funding.preview import match_batch, refuse_contradictions, refuse_lost_row_ids
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.proposals.action import current_approval
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, RpcError, Unavailable
@@ -108,6 +108,8 @@ class Funder:
         await self._require_records()
         series = await match_batch(self._engine, batch)
         refuse_contradictions(batch)
+        if not ((approval := current_approval.get()) and approval.is_finishing):  # That only leaves such rows out.
+            await refuse_lost_row_ids(self._engine, batch)
         orders = {
             progress.row: parse_row(batch.kind, progress.row, self._currency, actor) for progress in batch.rows
         }

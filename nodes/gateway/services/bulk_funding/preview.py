@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from functools import partial
 
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE
-from nodes.core.closed_loop.batches import Batch, Funds, account_of, shorten
+from nodes.core.closed_loop.batches import Batch, Funds, account_of, find_lost_row_id, shorten
 from nodes.core.models import Decision, Kind
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.batch import ReadState
@@ -41,6 +41,20 @@ def refuse_contradictions(batch: Batch) -> None:
     """Raise `FailedPrecondition` if `match_batch` has found a row that contradicts a committed transaction."""
     if error := next((progress.error for progress in batch.rows if progress.error), ""):
         raise idempotency_conflict("batch.rows", error)
+
+
+async def refuse_lost_row_ids(engine: PaymentEngine, batch: Batch) -> None:
+    """Raise `FailedPrecondition` if a row that `match_batch` has left may repeat a row of a file with row IDs."""
+    if batch.row_ids:
+        return
+    lookalikes = {
+        (account_of(decision.transaction), decision.transaction.amount_minor, decision.transaction.memo)
+        async for decision in scan_committed(engine, batch.kind)
+        if account_of(decision.transaction) in batch.by_account and has_row_id(decision.transaction.payment_id)
+    }
+    for account, rows in batch.by_account.items():
+        if problem := find_lost_row_id((progress.row for progress in rows if progress.is_left), lookalikes):
+            raise FailedPrecondition(f"{account} {problem}")
 
 
 async def preview_batch(engine: PaymentEngine, batch: Batch) -> None:

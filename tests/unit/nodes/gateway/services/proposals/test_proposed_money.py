@@ -249,11 +249,22 @@ async def test_the_approver_reads_every_warning_of_the_preview(desk, office):
 
 
 async def test_the_approver_reads_the_errors_that_would_have_stopped_the_console(desk, office):
-    await desk.call(OPERATOR, "RunBatch", listing((BOB, 5), has_ids=True))
     again = listing((BOB, 5), *((f"nobody{number}@HDFC", 1) for number in range(100)), key="june")
     preview = await desk.call(desk.dave, "PreviewBatch", batch=again.batch)
     warnings = warnings_of(await desk.propose("RunBatch", again))
-    assert (warnings[0], len(warnings)) == (preview.results[0].error, 21)
+    assert (warnings[0], len(warnings)) == (preview.results[1].error, 21)
+
+
+async def test_the_gateway_refuses_a_list_that_has_lost_its_row_ids_even_while_it_waits(desk, office):
+    without_ids = listing((ALICE, 3), (BOB, 5), key="june")
+    proposal = await desk.propose("RunBatch", without_ids)
+    await desk.call(OPERATOR, "RunBatch", listing((BOB, 5), has_ids=True))
+    assert (await office.accept(proposal)).state == pb.PROPOSAL_STATE_REFUSED
+    for caller in OPERATOR, desk.dave:
+        with pytest.raises(FailedPrecondition) as raised:
+            await desk.call(caller, "RunBatch", without_ids)
+        assert not raised.value.details
+    assert office.hdfc.gains() == [0, 5]
 
 
 async def import_of(desk, *entries):
