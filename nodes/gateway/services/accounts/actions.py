@@ -13,6 +13,7 @@ from nodes.core.closed_loop.batches import is_derived_id
 from nodes.core.closed_loop.short_references import short_reference
 from nodes.core.kinds import FROM_BANK, FUNDING
 from nodes.core.models import Kind, Reason, Transaction
+from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.people import find_user
 from nodes.gateway.services.accounts.reversals import (
@@ -24,7 +25,9 @@ from nodes.gateway.services.accounts.reversals import (
 from nodes.gateway.services.bulk_funding.funder import find_made_by_hand, refuse_made_by_hand
 from nodes.gateway.services.payments.operator_orders import judge_order, name_account, parse_change
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
+from nodes.gateway.services.proposals.premises import Premises
 from nodes.gateway.services.users.actions import describe_names
+from nodes.gateway.services.users.premises import role_premise
 from nodes.presentation import cautions
 from nodes.rpc.errors import FailedPrecondition, invalid_fields
 
@@ -76,6 +79,15 @@ async def _describe_change(request: pb.ChangeAccountRequest, scope: Scope) -> De
     return Description(title.format(amount=amount, account=account), details, owner, fields)
 
 
+async def _read_change_premises(request: pb.ChangeAccountRequest, engine: PaymentEngine, _: Access) -> Premises:
+    """Return the owner's role, because money that moves in a cashier's account counts as a hand-in."""
+    change = parse_change(request)
+    owner = await find_user(change.payee if change.kind in FROM_BANK else change.payer, engine)
+    if owner is None or await _is_decided(change, engine):
+        return {}
+    return role_premise(owner)
+
+
 async def _find_duplicates(request: pb.ChangeAccountRequest, engine: PaymentEngine) -> set[str]:
     """Return the IDs of the recent transactions that had the same effect as a proposed deposit or withdrawal.
 
@@ -108,6 +120,7 @@ CHANGE_ACCOUNT = Action(
     pb.ChangeAccountRequest,
     subject=lambda request: name_account(request.account),
     describe=_describe_change,
+    premises=_read_change_premises,
     effect=attrgetter("kind", "amount_minor"),
     outdates_proposals=lambda request: int(request.kind) not in FUNDING,
     admit=_refuse_derived_id,
@@ -125,14 +138,21 @@ async def _is_reversal_decided(request: pb.ReversePaymentRequest, scope: Scope) 
     return await _is_decided(refund, scope.engine)
 
 
+async def _read_reversal_premises(request: pb.ReversePaymentRequest, engine: PaymentEngine, _: Access) -> Premises:
+    """Return what is left to refund, because the payee may meanwhile return the same money."""
+    refund, original = await find_reversal(engine, request)
+    if await _is_decided(refund, engine):
+        return {}
+    return {"the refunded part of the payment": await read_refundable(engine, original)}
+
+
 async def _describe_reversal(request: pb.ReversePaymentRequest, scope: Scope) -> Description:
     refund, original = await find_reversal(scope.engine, request)
     rest_minor = await read_refundable(scope.engine, original)
     if not rest_minor or refund.amount_minor > rest_minor:
         raise FailedPrecondition(await explain_reversal(scope.engine, original, Reason.EXCEEDS_REFUNDABLE))
     money = partial(format_money, currency=original.currency)
-    # The remainder can only shrink while the proposal waits.
-    amount = f"up to {money(rest_minor)}" if refund.is_remainder else money(refund.amount_minor)
+    amount = money(rest_minor if refund.is_remainder else refund.amount_minor)
     source, target = f"{refund.payer}@{refund.payer_bank}", f"{refund.payee}@{refund.payee_bank}"
     available_minor = await read_available(scope.engine, original)
     fields = proposal_pb2.Proposal(transaction_id=format_transaction_id(*refund.key))
@@ -168,6 +188,7 @@ REVERSE_PAYMENT = Action(
     pb.ReversePaymentRequest,
     subject=lambda request: f"the payment {request.original_id}",
     describe=_describe_reversal,
+    premises=_read_reversal_premises,
     effect=attrgetter("amount_minor"),
     admit=_refuse_derived_id,
     is_repeat=_is_reversal_decided,

@@ -15,17 +15,20 @@ from nodes.core.closed_loop.batches import (
     shorten,
 )
 from nodes.core.models import Kind, Reason
+from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.bulk_funding.codec import parse_batch, parse_run, parse_whole_balances
 from nodes.gateway.services.bulk_funding.payouts import check_payout
 from nodes.gateway.services.bulk_funding.preview import (
+    find_floats,
     match_batch,
     preview_batch,
     refuse_contradictions,
     refuse_lost_row_ids,
 )
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
+from nodes.gateway.services.proposals.premises import Premises
 from nodes.presentation.declines import explain_decline
 
 
@@ -77,6 +80,12 @@ async def _describe(request: RunBatchRequest, scope: Scope) -> Description:
             effect += " This is an uploaded list and not a window's payout, so nobody has checked what is owed."
         details += [("Batch", quote(request.batch.key)), ("Effect", effect), ("Reason", shorten(reasons))]
     return Description(title, details + warn(*warnings))
+
+
+async def _read_premises(request: RunBatchRequest, engine: PaymentEngine, access: Access) -> Premises:
+    """Return the cashiers in a list, because their balances are floats, and their rows count as hand-ins."""
+    batch = parse_run(request, access.currency)
+    return {"the set of cashiers in the list": sorted(await find_floats(engine, batch.by_account))}
 
 
 async def _list_steps(
@@ -131,6 +140,7 @@ RUN_BATCH = Action(
     RunBatchRequest,
     subject=lambda _: "",
     describe=_describe,
+    premises=_read_premises,
     effect=_summarize,
     judge=_judge,
     list_steps=_list_steps,

@@ -78,19 +78,19 @@ async def preview_batch(engine: PaymentEngine, batch: Batch) -> None:
             await asyncio.sleep(0)  # Let payments continue.
     for bank, room_minor in rooms_minor.items():
         batch.check_ceiling(bank, room_minor)
-    if batch.kind is Kind.WITHDRAWAL and (floats := await _find_floats(engine, batch)):
+    left = dict.fromkeys(progress.row.account for progress in batch.rows if progress.is_left)
+    if batch.kind is Kind.WITHDRAWAL and (floats := await find_floats(engine, left)):
         batch.warnings.append(f"these balances are cashiers' floats, so do not pay them out: {shorten(floats)}")
 
 
-async def _find_floats(engine: PaymentEngine, batch: Batch) -> list[str]:
-    """Return the accounts of the rows that are left whose owners are cashiers."""
+async def find_floats(engine: PaymentEngine, accounts: Collection[str]) -> list[str]:
+    """Return those of the accounts whose owners are cashiers."""
 
     async def read(page: list[str], state: ReadState) -> list[str]:
         users = await state.store.registry.load_users({account.partition("@")[0] for account in page})
         cashiers = {name for name, user in users.items() if user.merchant and user.merchant.is_cashier}
         return [account for account in page if account.partition("@")[0] in cashiers]
 
-    accounts = dict.fromkeys(progress.row.account for progress in batch.rows if progress.is_left)
     return [account for page in pages(accounts, _PAGE) for account in await engine.read(partial(read, page))]
 
 

@@ -38,6 +38,7 @@ from nodes.gateway.services.proposals.action import (
     warn,
 )
 from nodes.gateway.services.proposals.premises import Premises
+from nodes.gateway.services.users.premises import load_name_premises
 from nodes.rpc.context import Caller, current_caller, current_principal
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from nodes.storage.gateway_tables import save_payouts
@@ -251,7 +252,8 @@ async def _read_premises(request: pb.SetPayoutDestinationRequest, engine: Paymen
     iban = old.iban if old else ""
     if iban == "".join(request.iban.split()).upper():  # The request itself may have set it.
         return {}
-    return {f"the IBAN of {name}": (iban, old.holder if old else "")}
+    names = await engine.query(partial(load_name_premises, [name]))
+    return {f"the IBAN of {name}": (iban, old.holder if old else ""), **names}
 
 
 async def _describe(request: pb.SetPayoutDestinationRequest, scope: Scope) -> Description:

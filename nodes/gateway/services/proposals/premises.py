@@ -15,7 +15,10 @@ Premises = Mapping[str, object]
 Digests = dict[str, bytes]
 
 shown_premises: ContextVar[Digests | None] = ContextVar("shown_premises", default=None)
-"""The premises of the proposal that the current call carries out, or whose steps it lists."""
+"""The premises of the proposal that the current call carries out, or whose steps it lists.
+
+Read it before an engine query, which runs in another context.
+"""
 
 
 def digest_premises(premises: Premises) -> Digests:

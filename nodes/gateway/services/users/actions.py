@@ -11,12 +11,10 @@ from interbank.money import format_money
 from interbank.names import fold_user
 from interbank.v1 import access_pb2, proposal_pb2
 from interbank.v1 import admin_pb2 as pb
-from interbank.v1.payment_pb2 import Balance
 from nodes.core.mandates import format_mandate_id
 from nodes.core.roles import Role
 from nodes.core.users.mail import address_in, is_ordinary_member
 from nodes.core.users.registry import NO_LIMITS, Merchant, RegistryError, Task, User, set_disabled
-from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_name, parse_reason
@@ -39,8 +37,9 @@ from nodes.gateway.services.proposals.action import (
     reauthenticate,
     warn,
 )
-from nodes.gateway.services.users import claims, codec, leavers
+from nodes.gateway.services.users import claims, codec, leavers, premises
 from nodes.gateway.services.users.offboarding import parse_destination
+from nodes.gateway.services.users.premises import Granting
 from nodes.gateway.services.users.task_progress import (
     check_balances,
     list_task_steps,
@@ -51,8 +50,7 @@ from nodes.presentation import cautions
 from nodes.rpc.context import peer_host
 from nodes.rpc.errors import FailedPrecondition, NotFound
 
-_Granting = pb.AddUserRequest | pb.ChangeUserRequest
-_Inviting = _Granting | pb.SecureUserRequest
+_Inviting = Granting | pb.SecureUserRequest
 _Leaving = pb.OffboardUserRequest | pb.OffboardUsersRequest
 
 _PROTECTIVE_FIELDS = frozenset({"name", "actor", "reason", "idempotency_key", "end_sessions"})
@@ -82,6 +80,7 @@ _LOGIN_BY_MAIL = (
     "This user has used a mailed link, so the login may belong to whoever could read that mailbox. It would now"
     " control a stall or a cash desk. Unless you have seen the user log in, secure the user first."
 )
+_LEFT_OUT = "A member is left out if her account is blocked, or if her balance, IBAN, name or role has changed."
 _LEFT_OUT_SHOWN = 20
 _ROLES = {
     Role.CUSTOMER: "customer, who pays from their own accounts",
@@ -98,7 +97,7 @@ def _unprotective_fields(request: pb.ChangeUserRequest) -> set[str]:
     return fields - {"is_disabled"} if request.is_disabled else fields
 
 
-def refuse_operator_change(request: _Granting, user: User | None) -> None:
+def refuse_operator_change(request: Granting, user: User | None) -> None:
     """Raise `FailedPrecondition` if a request creates, promotes or enables an operator, or sets their credentials.
 
     ``user`` is the current record of the user that the request refers to. A second approval would not make such a
@@ -125,7 +124,7 @@ async def _have_all_left(request: pb.OffboardUsersRequest, scope: Scope) -> bool
     return True
 
 
-async def _check_grant(request: _Granting, scope: Scope) -> User | None:
+async def _check_grant(request: Granting, scope: Scope) -> User | None:
     """Check a request that may give somebody access, and return its user, if that user exists."""
     codec.check_password_source(request, is_console=True)
     # Now and not at the acceptance, so that the proposal need not keep the proposer's password.
@@ -209,18 +208,9 @@ async def _describe_new_user(request: pb.AddUserRequest, scope: Scope) -> Descri
     return Description(title, details, known, _invitation(request, role))
 
 
-async def _describe_linked_accounts(name: str, request: _Granting, engine: PaymentEngine) -> list[Detail]:
+async def _describe_linked_accounts(name: str, request: Granting, engine: PaymentEngine) -> list[Detail]:
     """Describe the requested accounts that banks with their own ledgers have already linked to ``name``."""
-    banks = {account.bank for account in codec.accounts_from_proto(request.accounts)}
-
-    async def read_linked(connection: BankConnection) -> list[Balance]:
-        # Other banks do not learn the name, which they could use to make the gateway refuse the user.
-        if not (await connection.get_balances(request.actor)).has_own_ledger:
-            return []
-        return list((await connection.get_balances(name)).balances)
-
-    asked = [connection for connection in engine.banks.sorted_connections() if connection.name in banks]
-    answers, errors = await fan_out(asked, read_linked)
+    answers, errors = await premises.read_linked_accounts(request, engine)
     details = [
         (
             "Existing account",
@@ -370,7 +360,7 @@ def _describe_subject(subject: str) -> Detail:
     return "Login", f"{person} can log in as this user."
 
 
-def _describe_common_fields(request: _Granting, user: User | None, currency: str) -> Iterator[Detail]:
+def _describe_common_fields(request: Granting, user: User | None, currency: str) -> Iterator[Detail]:
     """Describe the accounts, the limits and the merchant, and last the reason."""
 
     def format_limit(minor: int | None) -> str:
@@ -455,7 +445,7 @@ async def _describe_offboarding(request: pb.OffboardUserRequest, scope: Scope) -
             for bank, minor in amounts.items()
         ),
         *([] if claims.is_cashier(user) and not request.iban else [PersonalDetail(("Paid to", destination))]),
-        ("Effect", f"{_DEPARTURE} If a balance changes before you accept, nothing happens."),
+        ("Effect", f"{_DEPARTURE} If a balance or the IBAN changes before you accept, nothing happens."),
         ("Reason", parse_reason(request.reason)),
         *warn("An earlier departure may already have withdrawn money, which stays owed." if was_begun else ""),
         *warn(await scope.engine.query(partial(leavers.warn_of_replaced_ibans, [request]))),
@@ -476,7 +466,7 @@ async def _describe_departures(request: pb.OffboardUsersRequest, scope: Scope) -
     ibans = Counter(payee[0] for own in requests if (payee := parse_destination(own, scope.access)))
     details = [
         ("Members", "The steps list every member with her balance and her IBAN."),
-        ("Effect", f"{_DEPARTURE} A member whose balance has changed, or whose account is blocked, is left out."),
+        ("Effect", f"{_DEPARTURE} {_LEFT_OUT}"),
         ("Reason", parse_reason(request.reason)),
     ]
     if ibans:
@@ -527,6 +517,7 @@ ADD_USER = Action(
     pb.AddUserRequest,
     subject=_name_user,
     describe=_describe_new_user,
+    premises=premises.of_grant,
     effect=lambda request: (request.role, bool(request.merchant.name), request.float_minor),
     is_repeat=_is_repeat,
     asks_for_passkey=lambda _: True,
@@ -536,6 +527,7 @@ CHANGE_USER = Action(
     pb.ChangeUserRequest,
     subject=_name_user,
     describe=_describe_user_change,
+    premises=premises.of_grant,
     effect=lambda request: (
         {field.name for field, _ in (*request.ListFields(), *request.limits.ListFields())} - {"idempotency_key"}
     ),
@@ -547,6 +539,7 @@ SECURE_USER = Action(
     pb.SecureUserRequest,
     subject=_name_user,
     describe=_lock_and_describe,
+    premises=premises.of_securing,
     effect=attrgetter("invite"),
     admit=lambda request, scope: reauthenticate(request, scope, is_needed=request.invite),
     is_repeat=_is_repeat,
@@ -556,6 +549,7 @@ OFFBOARD_USER = Action(
     pb.OffboardUserRequest,
     subject=_name_user,
     describe=_describe_offboarding,
+    premises=lambda request, engine, _: engine.query(partial(premises.load_departure, request)),
     effect=lambda request: sum(balance.amount_minor for balance in request.balances),
     admit=_admit_leaving,
     is_repeat=_is_repeat,
@@ -565,6 +559,8 @@ OFFBOARD_USERS = Action(
     pb.OffboardUsersRequest,
     subject=lambda _: "a list of leavers",
     describe=_describe_departures,
+    premises=leavers.read_premises,
+    leaves_out_changed=True,
     effect=lambda request: (len(request.leavers), _sum_balances(request)),
     outdates_proposals=lambda _: False,
     admit=_admit_leaving,

@@ -5,11 +5,14 @@ from functools import partial
 
 from interbank.v1 import admin_pb2 as pb
 from interbank.v1.proposal_pb2 import STEP_STATE_DONE, STEP_STATE_LEFT, ProposalStep
+from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import parse_reason
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, reauthenticate, warn
+from nodes.gateway.services.proposals.premises import Premises
 from nodes.gateway.services.users.importing import PAGE, Importer
+from nodes.gateway.services.users.premises import mail_premise
 from nodes.presentation.users import describe_imported, summarize_import
 from nodes.rpc.errors import FailedPrecondition
 from nodes.storage.copy import pages
@@ -24,6 +27,10 @@ async def _describe(request: pb.ImportUsersRequest, scope: Scope) -> Description
         raise FailedPrecondition("all members in this file already exist, so there is nothing to import")
     details = [*summary.details, ("Reason", parse_reason(request.reason)), *warn(*summary.warnings)]
     return Description(summary.title, details)
+
+
+async def _read_premises(_: pb.ImportUsersRequest, __: PaymentEngine, access: Access) -> Premises:
+    return mail_premise(access)  # Each row contains what the approver was told about its member.
 
 
 async def _list_steps(request: pb.ImportUsersRequest, engine: PaymentEngine, _: int) -> list[ProposalStep]:
@@ -54,6 +61,7 @@ IMPORT_USERS = Action(
     pb.ImportUsersRequest,
     subject=lambda _: "a list of new members",
     describe=_describe,
+    premises=_read_premises,
     effect=lambda request: frozenset(member.name for member in request.members),
     outdates_proposals=lambda _: False,
     admit=lambda request, scope: reauthenticate(request, scope, is_needed=True),

@@ -9,21 +9,22 @@ from hashlib import sha256
 from interbank.names import fold_user, is_user_name
 from interbank.v1 import admin_pb2 as pb
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED
-from interbank.v1.proposal_pb2 import STEP_STATE_DONE, STEP_STATE_LEFT, ProposalStep
+from interbank.v1.proposal_pb2 import STEP_STATE_DECLINED, STEP_STATE_DONE, STEP_STATE_LEFT, ProposalStep
 from nodes.common.clock import clock
 from nodes.core.closed_loop.batches import shorten
 from nodes.core.closed_loop.payout_destinations import had_iban, held_until_us, is_void
 from nodes.core.closed_loop.payout_plans import has_failed
 from nodes.core.closed_loop.payouts import Note, Payout
-from nodes.core.roles import Role
 from nodes.core.users.registry import Task, User
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import KEY_RULE, check_field, is_key, parse_name
 from nodes.gateway.registry.idempotency import check_key
+from nodes.gateway.services.proposals.premises import Premises, shown_premises
 from nodes.gateway.services.users import codec
-from nodes.gateway.services.users.offboarding import PAGE, parse_destination
+from nodes.gateway.services.users.offboarding import PAGE, explain_exclusion, parse_destination, refuse_non_member
+from nodes.gateway.services.users.premises import load_departures
 from nodes.gateway.services.users.task_progress import find_obstacle, read_balances
 from nodes.presentation.payouts import NOTE_TEXTS, describe_hold
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
@@ -57,15 +58,6 @@ def split(request: pb.OffboardUsersRequest) -> list[pb.OffboardUserRequest]:
     return requests
 
 
-def _refuse(name: str, user: User | None) -> str:
-    """Return why a user does not belong in a list of members, or an empty string."""
-    if user is None:
-        return f"there is no user {name}"
-    if user.role != Role.CUSTOMER:
-        return f"{name} is an {user.role.name.lower()}, and the list is only for members"
-    return f"{name} is a stall or a cashier, who can leave only on their own page" if user.merchant else ""
-
-
 def _names_of(requests: Sequence[pb.OffboardUserRequest]) -> list[str]:
     return [name for request in requests if is_user_name(name := fold_user(request.name))]
 
@@ -84,8 +76,16 @@ async def check_members(requests: Sequence[pb.OffboardUserRequest], engine: Paym
                 parse_destination(request, access)
             except InvalidArgument as error:
                 raise InvalidArgument(f"{request.name}: {error.message}") from None
-            if refusal := _refuse(request.name, users.get(request.name)):
+            if refusal := refuse_non_member(request.name, users.get(request.name)):
                 raise FailedPrecondition(f"{refusal}: remove that name from the list")
+
+
+async def read_premises(request: pb.OffboardUsersRequest, engine: PaymentEngine, _: Access) -> Premises:
+    """Return the premises of every member's departure."""
+    premises: dict[str, object] = {}
+    for page in pages(split(request), PAGE):
+        premises |= await engine.query(partial(load_departures, page))
+    return premises
 
 
 async def find_failed(requests: Sequence[pb.OffboardUserRequest], state: GatewayState) -> list[str]:
@@ -153,7 +153,7 @@ async def preview(leavers: Sequence[pb.Leaver], engine: PaymentEngine, access: A
         del request.balances[:]
         if not is_user_name(request.name):
             return "this is not a user name"
-        if (refusal := _refuse(request.name, user)) or user is None:
+        if (refusal := refuse_non_member(request.name, user)) or user is None:
             return refusal
         try:
             for bank in (account.bank for account in user.accounts if engine.banks.is_allowed(account.bank)):
@@ -189,6 +189,7 @@ async def preview(leavers: Sequence[pb.Leaver], engine: PaymentEngine, access: A
 
 async def list_steps(request: pb.OffboardUsersRequest, engine: PaymentEngine, _: int) -> list[ProposalStep]:
     """Return one step for each member, with her name, her balance and her IBAN."""
+    shown = shown_premises.get()
 
     async def read(page: Sequence[pb.OffboardUserRequest], state: GatewayState) -> list[ProposalStep]:
         names, steps = await _load_names(page, state), []
@@ -197,14 +198,17 @@ async def list_steps(request: pb.OffboardUsersRequest, engine: PaymentEngine, _:
                 has_left = bool((await check_key(own, state)).earlier)
             except FailedPrecondition:  # Another request has taken the key, so this one can never run.
                 has_left = False
+            step_state, note = STEP_STATE_DONE if has_left else STEP_STATE_LEFT, destination
+            if not has_left and (exclusion := await explain_exclusion(own, shown, state, is_listed=True)):
+                step_state, note = STEP_STATE_DECLINED, f"Left out, because {exclusion}"
             steps.append(
                 ProposalStep(
                     action="Let leave",
                     account=f"{own.name}@{own.balances[0].bank}" if own.balances else "",
                     name=names.get(own.name) or own.name,
                     amount_minor=sum(balance.amount_minor for balance in own.balances),
-                    note=destination,
-                    state=STEP_STATE_DONE if has_left else STEP_STATE_LEFT,
+                    note=note,
+                    state=step_state,
                 )
             )
         return steps

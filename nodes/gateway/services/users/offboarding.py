@@ -25,6 +25,7 @@ from nodes.core.closed_loop.payout_destinations import succeed
 from nodes.core.closed_loop.payout_retention import need_their_owner
 from nodes.core.closed_loop.payouts import DestinationSource, Payout, PayoutDestination
 from nodes.core.models import BY_OPERATOR, THE_BANK, Decision, Kind, Transaction
+from nodes.core.roles import Role
 from nodes.core.users import registry as rules
 from nodes.core.users.registry import User
 from nodes.gateway.access import Access
@@ -35,8 +36,10 @@ from nodes.gateway.registry.idempotency import KeyUse
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.proposals.action import after_first_commit
+from nodes.gateway.services.proposals.premises import Digests, explain_change, shown_premises
 from nodes.gateway.services.users import claims, codec
 from nodes.gateway.services.users import task_progress as tasks
+from nodes.gateway.services.users.premises import load_departure
 from nodes.presentation.declines import explain_decline
 from nodes.rpc.context import Caller, current_caller
 from nodes.rpc.errors import FailedPrecondition, RpcError, invalid_fields
@@ -59,6 +62,26 @@ def parse_destination(request: pb.OffboardUserRequest, access: Access) -> tuple[
         raise invalid_fields((error.field, str(error))) from None
 
 
+def refuse_non_member(name: str, user: User | None) -> str:
+    """Return why a user does not belong in a list of members, or an empty string."""
+    if user is None:
+        return f"there is no user {name}"
+    if user.role != Role.CUSTOMER:
+        return f"{name} is an {user.role.name.lower()}, and the list is only for members"
+    return f"{name} is a stall or a cashier, who can leave only on their own page" if user.merchant else ""
+
+
+async def explain_exclusion(
+    request: pb.OffboardUserRequest, shown: Digests | None, state: GatewayState, *, is_listed: bool
+) -> str:
+    """Return why a departure is no longer the one that was ordered or approved, or an empty string."""
+    if is_listed:
+        user = (await state.store.registry.load_users([request.name])).get(request.name)
+        if refusal := refuse_non_member(request.name, user):
+            return refusal
+    return explain_change(shown, await load_departure(request, state)) if shown else ""
+
+
 async def erase_people(state: GatewayState, names: Collection[str]) -> None:
     """Erase the display names, the contacts and the destinations of some users."""
     await erase_display_names(state.store, names, clock.now_us())
@@ -72,8 +95,10 @@ class _Departure:
     user: User
     use: KeyUse
 
-    def __init__(self, request: pb.OffboardUserRequest) -> None:
+    def __init__(self, request: pb.OffboardUserRequest, *, is_listed: bool) -> None:
         self.request = request
+        self.is_listed = is_listed
+        self.shown = shown_premises.get()
         self.amounts = codec.balances_from_proto(request.balances)
         self.is_begun = False
         self.error: RpcError | None = None
@@ -91,6 +116,11 @@ class _Departure:
         """Read the user again, and check that the task can go on."""
         self.user, self.use = await tasks.load_subject(self.request, state)
         self.is_begun = bool(self.use.begun)
+
+    async def check(self, state: GatewayState) -> None:
+        """Raise `FailedPrecondition` if the member is no longer as she was shown."""
+        if exclusion := await explain_exclusion(self.request, self.shown, state, is_listed=self.is_listed):
+            raise FailedPrecondition(exclusion)
 
     async def attempt(self, step: Callable[["_Departure"], Awaitable[None]]) -> bool:
         """Take a step, and return whether the departure goes on. An `RpcError` ends it, and is kept."""
@@ -121,13 +151,14 @@ class Offboarder:
         self._funder = Funder(engine, submitter, access.currency)
 
     async def offboard(
-        self, requests: Sequence[pb.OffboardUserRequest], why: tuple[str, str]
+        self, requests: Sequence[pb.OffboardUserRequest], why: tuple[str, str], *, is_list: bool = False
     ) -> list[RpcError | None]:
         """Let distinct customers leave, and return for each the error that has stopped her, if any.
 
-        Raises `InvalidArgument` before anything changes if a balance or an IBAN is malformed.
+        A list is only for ordinary members. Raises `InvalidArgument` before anything changes if
+        a balance or an IBAN is malformed.
         """
-        caller, departures = current_caller(), [*map(_Departure, requests)]
+        caller, departures = current_caller(), [_Departure(request, is_listed=is_list) for request in requests]
         for request in requests:
             parse_destination(request, self._access)
         for listed in pages(departures, PAGE):
@@ -145,6 +176,8 @@ class Offboarder:
     ) -> list[_Departure]:
         """Take step 1. Unlike the later steps, it can be undone by enabling the user."""
         page, now_us = await _reload(page, state), clock.now_us()
+        # In the query that locks her, because a member can change her IBAN while a long list is running.
+        page = [it for it in page if await it.attempt(lambda departure: departure.check(state))]
         self._access.authenticator.require_current(caller)
         payouts = await claims.record_claims(state, [it.user for it in page])
         stored = await state.store.tables.payouts.load_destinations(payouts)

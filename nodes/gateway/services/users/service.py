@@ -704,7 +704,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         if not current_approval.get():  # Otherwise a member who has been promoted since is merely left out.
             await leavers.check_members(requests, self._engine, self._access)
         response = pb.OffboardUsersResponse()
-        for own, error in zip(requests, await self._offboarder.offboard(requests, why), strict=True):
+        for own, error in zip(requests, await self._offboarder.offboard(requests, why, is_list=True), strict=True):
             if isinstance(error, FailedPrecondition | Aborted | NotFound):
                 response.left_out.add(name=own.name, obstacle=error.brief_message)
             elif error:

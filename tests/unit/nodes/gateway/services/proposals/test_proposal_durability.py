@@ -1,6 +1,7 @@
 """A proposal survives a crash, as does whatever has ended it, and an interrupted one can be finished."""
 
 import asyncio
+from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import pytest
@@ -92,8 +93,9 @@ async def test_a_request_runs_on_when_its_approver_stops_waiting(desk, monkeypat
     accepted = (await desk.call(desk.olga, "AcceptProposal", id=first.id)).proposal
     assert (accepted.state, accepted.can_finish) == (pb.PROPOSAL_STATE_RUNNING, False)
     call = asyncio.create_task(desk.call(desk.olga, "AcceptProposal", id=second.id))
-    await asyncio.sleep(0)
-    await cancel_all(call)
+    monkeypatch.setattr(desk.proposals._store, "verify", AsyncMock(side_effect=lambda *_: call.cancel()))
+    await asyncio.wait([call])
+    assert call.cancelled()
     async with asyncio.timeout(30):
         while await desk.states() != [pb.PROPOSAL_STATE_DONE] * 2:
             await desk.finish(settle(desk.gateway.engine))

@@ -113,6 +113,7 @@ async def test_an_interrupted_import_is_finished_without_changing_anybody_twice(
     assert [step.state for step in await steps_of(desk, proposal)] == [pb.STEP_STATE_DONE, pb.STEP_STATE_LEFT]
     before = await desk.gateway.users()
     await desk.restart()
+    desk.gateway.registry.has_mail = True
     assert (await accept(desk, proposal)).state == pb.PROPOSAL_STATE_DONE
     after = await desk.gateway.users()
     assert (after["ann"].changed_at, after["ben"].accounts[0].opening_minor) == (before["ann"].changed_at, 500)
