@@ -1,0 +1,53 @@
+"""The limits that other tests take from the product's constants have the values that the documentation states."""
+
+from pathlib import Path
+
+import pytest
+
+from interbank import connection, http_connector, money, outbox, sanitize
+from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S
+from nodes.common.scheduling.read_scheduler import LOOKUP, PAGE
+from nodes.core.closed_loop import payout_retention
+from nodes.core.users import api_keys, enrolment, passkeys
+from nodes.gateway.auth import login_limiter, step_up
+from nodes.gateway.auth.api_keys import FAILURES_PER_SOURCE
+from nodes.gateway.services.mail import link_requests
+from nodes.gateway.services.proposals.store import LIFETIME_S
+from nodes.http_api.webhook_slots import REQUESTS_PER_USER
+from nodes.security.webauthn import CEREMONY_S
+
+ROOT = Path(__file__).parents[2]
+LIMITS = "docs/how-to/limits.md"
+MINUTE_S, HOUR_S, DAY_US = 60, 3600, 86_400 * 10**6
+
+FIGURES = [
+    (LIMITS, "| 10¹⁴ minor units |", money.PAYMENT_MAX, 10**14),
+    (LIMITS, "| Memo | 140 characters |", sanitize.MEMO_MAX, 140),
+    (LIMITS, "| 10 passkeys, 20 API keys", (passkeys.PASSKEYS_MAX, api_keys.ACTIVE_KEYS_MAX), (10, 20)),
+    (LIMITS, "enrols | 100 per call", enrolment.BATCH_MAX, 100),
+    (LIMITS, "to the gateway | 128 KiB", connection.REQUEST_BYTES_MAX, 128 * 1024),
+    (LIMITS, "| 64 pages and 128 lookups", (PAGE.depth, LOOKUP.depth), (64, 128)),
+    (LIMITS, "in total, 128 per user", REQUESTS_PER_USER, 128),
+    (LIMITS, "from one source | 10 | 15 seconds |", login_limiter.PER_USER_AND_SOURCE, (10, 15)),
+    (LIMITS, "for all users together | 24 | 2 seconds |", login_limiter.PER_SOURCE, (24, 2)),
+    (LIMITS, "logged in before | 50 | 2 seconds |", login_limiter.PER_USER, (50, 2)),
+    (LIMITS, "one returning browser | 5 | 60 seconds |", login_limiter.PER_DEVICE, (5, 60)),
+    (LIMITS, "browsers of one user | 20 | 15 seconds |", login_limiter.PER_USERS_DEVICES, (20, 15)),
+    (LIMITS, "Invalid API keys from one address | 24 |", FAILURES_PER_SOURCE, 24),
+    (LIMITS, "`gateway.payment_timeout`, which is 2 ", DEFAULT_PAYMENT_TIMEOUT_S, 2),
+    ("SECURITY.md", "three links, and then one every 45 minutes", link_requests.PER_MEMBER, (3, 45 * MINUTE_S)),
+    ("SECURITY.md", "over 20 different requests a second", link_requests.PER_SOURCE[1], 1 / 20),
+    ("docs/how-to/checkout.md", "logged in within the last five minutes", step_up.RECENT_LOGIN_S, 5 * MINUTE_S),
+    ("docs/how-to/closed-loop.md", "are erased 30 days", payout_retention.RETENTION_US, 30 * DAY_US),
+    ("docs/how-to/own-ledger.md", "bodies of up to 4 MiB", http_connector.BODY_MAX, 4 * 1024**2),
+    ("docs/how-to/passkeys.md", "only within five minutes", CEREMONY_S, 5 * MINUTE_S),
+    ("docs/how-to/second-approver.md", "Within 24 hours, the second operator", LIFETIME_S, 24 * HOUR_S),
+    ("docs/how-to/shell.md", "still unsent after 24 hours", outbox.EXPIRES_AFTER_S, 24 * HOUR_S),
+]
+"""The page, its words, the product's value, and the figure in those words."""
+
+
+@pytest.mark.parametrize(("page", "words", "value", "figure"), FIGURES, ids=[row[1] for row in FIGURES])
+def test_a_limit_has_its_documented_value(page, words, value, figure):
+    assert words in " ".join((ROOT / page).read_text().split())
+    assert value == figure
