@@ -451,6 +451,23 @@ def set_role(user: User, role: Role) -> User:
     return replace(user, role=role)
 
 
+def loses_mailed_login(user: User) -> bool:
+    """Return whether a member's login would end if she became a stall or a cashier."""
+    has_login = bool(user.password_digest or user.passkeys)
+    return has_login and not user.merchant and user.mail_reset_at_us > user.secured_at_us
+
+
+def set_merchant(user: User, merchant: Merchant | None) -> User:
+    """Return the user with a merchant registration, or without one.
+
+    A member who has used a mailed link loses her password and her passkeys, as in a promotion. They may belong to
+    whoever could read her mailbox, which must not open a stall or a cash desk.
+    """
+    if merchant and loses_mailed_login(user):
+        user = replace(user, password_digest="", passkeys=())
+    return replace(user, merchant=merchant)
+
+
 def activate(user: User, credential: Passkey | str) -> User:
     """Return the user after using an activation link, with one passkey or password hash as the only credential."""
     # An empty digest makes `stamp` revoke the sessions and API keys, even if one passkey replaces another.
@@ -626,6 +643,8 @@ def describe_change(old: User | None, new: User) -> str:
         notes = ["invitation queued for mailing"]
     if _is_promotion(old.role, new.role) and not (notes or new.password_digest or new.identity):
         notes = [f"credentials removed by the promotion (run `cluster user invite {new.name}`)"]
+    if new.merchant and loses_mailed_login(old) and not (notes or new.password_digest):
+        notes = [f"login from a mailed link removed (run `cluster user invite {new.name}`)"]
     if old.mail_links_off != new.mail_links_off:
         notes.append(f"mailed links turned {'off' if new.mail_links_off else 'on'}")
     return ", ".join([*status, *(f"{name} changed" for name in changed), *keys, *notes])

@@ -28,6 +28,7 @@ from nodes.core.users.registry import (
     describe_change,
     import_user,
     remove,
+    set_merchant,
     set_role,
 )
 
@@ -88,13 +89,13 @@ def plan_overwrite(
     written |= edited if user.declared else edited - {*entry.omitted}
     values = {name: getattr(declared, name) for name in written}
     new = set_role(user, values.pop("role", user.role))
-    # A passkey has replaced the password, and a promotion must not keep the password (see `set_role`).
+    new = set_merchant(new, keep_float(user.merchant, values.pop("merchant", user.merchant)))
+    # A passkey has replaced the password, and what `set_role` or `set_merchant` has removed must not return.
     if new.passkeys or declared.password_digest in ("", user.password_digest):
         values.pop("password_digest", None)
     if "is_disabled" in values:
         values["locked_at_us"] = 0
     new = check_user(replace(new, accounts=_write_accounts(user, entry, pending, actor, currency), **values))
-    new = replace(new, merchant=keep_float(user.merchant, new.merchant))
     has_new_key = user.declared and not {*user.declared.omitted} <= {*entry.omitted}
     return replace(new, declared=declared) if edited or has_new_key or user.is_removed else new
 

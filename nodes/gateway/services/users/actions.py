@@ -14,7 +14,15 @@ from interbank.v1 import admin_pb2 as pb
 from nodes.core.mandates import format_mandate_id
 from nodes.core.roles import Role
 from nodes.core.users.mail import address_in, is_ordinary_member
-from nodes.core.users.registry import NO_LIMITS, Merchant, RegistryError, Task, User, set_disabled
+from nodes.core.users.registry import (
+    NO_LIMITS,
+    Merchant,
+    RegistryError,
+    Task,
+    User,
+    loses_mailed_login,
+    set_disabled,
+)
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_name, parse_reason
@@ -77,8 +85,8 @@ _DEPARTURE = (
 )
 _MAIL_OFF = "Turned off until a proposal restores them, because a thief may hold the mailbox too."
 _LOGIN_BY_MAIL = (
-    "This user has used a mailed link, so the login may belong to whoever could read that mailbox. It would now"
-    " control a stall or a cash desk. Unless you have seen the user log in, secure the user first."
+    "This user has used a mailed link, and a mailbox must not open a stall or a cash desk. The user's password and"
+    " passkeys are therefore removed, so the user needs a new activation link."
 )
 _LEFT_OUT = "A member is left out if her account is blocked, or if her balance, IBAN, name or role has changed."
 _LEFT_OUT_SHOWN = 20
@@ -265,21 +273,17 @@ async def _describe_user_change(request: pb.ChangeUserRequest, scope: Scope) -> 
     if request.is_disabled or request.HasField("role") or request.HasField("subject"):
         effect = "The user's sessions and API keys are revoked, and the user's webhook endpoints are suspended."
         details.insert(-1, ("Side effects", effect))
-    if request.remove_merchant and user.merchant and user.merchant.is_cashier:
-        warning = "This user is a cashier. Withdraw the float first, or it becomes money that the user is owed."
-        details.insert(-1, *warn(warning))
-    details[-1:-1] = _warn_of_login_by_mail(request, user)
+    details[-1:-1] = warn(_warn_of_merchant_change(request, user))
     if user.role == Role.CUSTOMER and request.HasField("role") and Role(request.role) != user.role:
         details.insert(-1, ("Promotion", "The user's password and passkeys are removed."))
     title = f"Change the {user.role.name.lower()} {user.name}: {subjects}"
     return Description(title, details, user, _invitation(request, request.role or user.role))
 
 
-def _warn_of_login_by_mail(request: pb.ChangeUserRequest, user: User) -> list[Detail]:
-    """Warn if a login that may come from a mailed link would become that of a stall or a cashier."""
-    gains_power = not user.merchant or (request.merchant.is_cashier and not user.merchant.is_cashier)
-    is_due = request.HasField("merchant") and gains_power and user.mail_reset_at_us > user.secured_at_us
-    return [*warn(_LOGIN_BY_MAIL if is_due else "")]
+def _warn_of_merchant_change(request: pb.ChangeUserRequest, user: User) -> str:
+    if request.remove_merchant and claims.is_cashier(user):
+        return "This user is a cashier. Withdraw the float first, or it becomes money that the user is owed."
+    return _LOGIN_BY_MAIL if request.HasField("merchant") and loses_mailed_login(user) else ""
 
 
 async def _describe_payout(

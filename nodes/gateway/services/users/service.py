@@ -545,8 +545,6 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         role, password_hashes = codec.parse_role(request.role) if request.HasField("role") else None, {}
         merchant = codec.merchant_from_proto(request, is_sandbox=self._registry.is_sandbox)
         check_field("remove_merchant", not (merchant and request.remove_merchant), "cannot be set with `merchant`")
-        if merchant or request.remove_merchant:
-            fields["merchant"] = merchant
         subject = request.subject and codec.parse_subject(request.subject)
         limits, (names, contacts, languages) = codec.changed_limits(request), _parse_erasable(request, name)
         if request.HasField("password_hash"):
@@ -565,10 +563,10 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                 return *await self._repeat(old, request, use, caller, why, state), use
             paid = await claims.require_owed(old, request.paid_minor, state)
             new = rules.set_role(old, role or old.role)
+            if merchant or request.remove_merchant:
+                new = rules.set_merchant(new, keep_float(old.merchant, merchant))
             new = await self._bind(new, subject, state) if request.HasField("subject") else new
-            new = rules.check_user(
-                rules.add_accounts(rules.set_limits(_set_fields(new, fields), limits), accounts)
-            )
+            new = rules.check_user(rules.add_accounts(rules.set_limits(replace(new, **fields), limits), accounts))
             if (
                 old.is_unenrolled
                 and request.HasField("is_disabled")
@@ -852,11 +850,6 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             if task := await describe_task(user, self._registry.banks, state):
                 message.task.CopyFrom(task)
         return described
-
-
-def _set_fields(user: User, fields: dict[str, object]) -> User:
-    new = replace(user, **fields)
-    return replace(new, merchant=keep_float(user.merchant, new.merchant))
 
 
 def _parse_erasable(request: pb.ChangeUserRequest, name: str) -> tuple[dict[str, str], ...]:

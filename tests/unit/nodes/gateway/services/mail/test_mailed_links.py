@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
 
 import pytest
 
@@ -12,24 +13,27 @@ from nodes.core.roles import Role
 from nodes.core.users.activation import decode_token, encode_token
 from nodes.core.users.display_names import DisplayName
 from nodes.core.users.mail import MailKind, address_in
+from nodes.core.users.registry import Merchant
 from nodes.gateway.services.credentials.activation import ActivationService
 from nodes.gateway.services.mail import outbox
-from nodes.gateway.services.mail.link_requests import OVERALL, PER_MEMBER, PER_SOURCE, LinkRequests
+from nodes.gateway.services.mail.link_requests import OVERALL, PER_SOURCE, LinkRequests
 from nodes.gateway.services.payouts.erasure import erase_due
 from nodes.presentation.users import INVITED, LINK_EXPIRED, describe_status
-from nodes.rpc.errors import ResourceExhausted
+from nodes.rpc.errors import ResourceExhausted, Unauthenticated
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
-from tests.support.gateway.administered import deliver
+from tests.support.gateway.administered import BANKS, deliver, entry
 from tests.support.gateway.calling import Passkeys, refusal
-from tests.support.gateway.desk import AS_DAVE
+from tests.support.gateway.desk import AS_DAVE, KNOWN_HASH
 from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.engine import OPERATOR
 from tests.support.gateway.enrolling import CONSOLE
+from tests.support.registry import banks_request
 
 pytestmark = pytest.mark.slow
 
 ADDRESS, PASSWORD = "Nina@example.org", "seven green kettles"
 WHY = {"actor": "olga", "reason": "why"}
+OMAR = entry("omar")
 HOUR_US = 3600 * 10**6
 
 
@@ -236,6 +240,19 @@ async def test_links_die_for_good_when_a_member_stops_qualifying(office, change,
     assert all([await office.is_void(token) for token in tokens])
 
 
+@pytest.mark.parametrize("second_approver", [False, True])
+async def test_disabling_a_member_in_the_console_voids_her_links_for_good(office, second_approver):
+    await office.gateway.call("ApplyBanks", banks_request(BANKS, second_approver=second_approver))
+    await office.invite()
+    tokens = await office.request_link()
+    await office.call(
+        await office.log_in("dave", CONSOLE), "ChangeUser", name="nina", is_disabled=True, reason="why"
+    )
+    assert [await office.is_void(token) for token in tokens] == [True, True]
+    await office.gateway.change("nina", is_disabled=False)
+    assert [await office.is_void(token) for token in tokens] == [True, True]
+
+
 async def test_links_die_with_the_mail_server_setting(office):
     [token], office.gateway.mail_secret = await office.request_link(), b""
     await office.fail_over()
@@ -261,8 +278,50 @@ async def test_a_lost_phone_turns_mailed_links_off_until_they_are_restored(offic
     assert await office.request_link()
 
 
+async def register_by_command(office, merchant):
+    await office.gateway.change("omar", merchant={"name": merchant.name, "is_cashier": merchant.is_cashier})
+
+
+async def register_in_console(office, merchant):
+    fields = {"name": "omar", "merchant": {"name": merchant.name, "is_cashier": merchant.is_cashier}}
+    await office.call(await office.log_in("dave", CONSOLE), "ChangeUser", **fields, **AS_DAVE)
+
+
+async def register_in_file(office, merchant):
+    await office.gateway.apply_page([replace(OMAR, merchant=merchant)])
+
+
+@pytest.mark.parametrize("register", [register_by_command, register_in_console, register_in_file])
+@pytest.mark.parametrize(
+    "merchant", [Merchant("Stall"), Merchant("Desk", is_cashier=True)], ids=["stall", "cashier"]
+)
+async def test_a_mailed_login_ends_when_its_member_becomes_a_merchant(office, register, merchant):
+    await office.gateway.apply_page([OMAR], mode=pb.APPLY_MODE_ADD)
+    await office.gateway.change("omar", contact="omar@example.org")
+    [token] = await office.request_link("omar")
+    session = (await office.use(token, start_session=True)).login.token
+    await register(office, merchant)
+    for password in PASSWORD, "omar123":
+        assert await refusal(office.gateway.log_in("omar", password))
+    with pytest.raises(Unauthenticated):
+        office.as_token(session)
+    assert not await office.request_link("omar")
+    await office.use((await office.invite("omar")).token)
+    await register(office, Merchant("Another desk", is_cashier=True))
+    assert await office.gateway.log_in("omar", PASSWORD)
+
+
+async def test_a_login_that_no_mail_has_set_stays_and_a_new_password_replaces_a_mailed_one(office):
+    await office.gateway.add("omar", contact="omar@example.org")
+    await office.use(*await office.request_link("omar"))
+    await office.gateway.change("nina", merchant={"name": "Stall"})
+    await office.gateway.change("omar", merchant={"name": "Kiosk"}, password_hash=KNOWN_HASH)
+    assert await office.gateway.log_in("nina")
+    assert await office.gateway.log_in("omar", "known")
+
+
 @pytest.mark.parametrize("is_cashier", [False, True])
-async def test_the_approver_is_warned_if_a_login_by_mail_would_become_a_merchants(desk, is_cashier):
+async def test_the_approver_is_warned_that_a_login_by_mail_ends(desk, is_cashier):
     async def count_warnings(name):
         merchant = {"name": f"Desk {name}", "is_cashier": is_cashier}
         proposal = await desk.propose("ChangeUser", name=name, merchant=merchant, **AS_DAVE)
@@ -327,9 +386,11 @@ async def test_a_departure_erases_the_members_mails_and_causes_none(office):
 
 async def test_a_flood_sends_few_mails_and_leaves_the_member_a_link_that_works(office):
     counts = [len(await office.request_link(text, f"host{n}")) for n, text in enumerate(["nina", ADDRESS] * 5)]
-    assert sum(counts) == PER_MEMBER[0]
-    office.now_s += 3599
-    assert await office.request_link()
+    assert sum(counts) == 3
+    office.now_s += 44 * 60
+    assert not await office.request_link()
+    office.now_s += 60
+    assert [len(await office.request_link(text)) for text in ("nina", ADDRESS)] == [1, 0]
     assert await office.gateway.log_in("nina")
 
 
