@@ -116,7 +116,7 @@ def assign_free_ports(config: Path, *, always: bool) -> bool:
     return True
 
 
-def _find_addresses(node: yaml.Node, key: str = "") -> Iterator[yaml.Node]:
+def _find_addresses(node: yaml.Node | None, key: str = "") -> Iterator[yaml.Node]:
     """Yield the nodes' addresses on localhost, in the order of the text. ``key`` is the key above ``node``."""
     if isinstance(node, yaml.MappingNode):
         for name, value in node.value:
@@ -124,5 +124,5 @@ def _find_addresses(node: yaml.Node, key: str = "") -> Iterator[yaml.Node]:
     elif isinstance(node, yaml.SequenceNode):
         for item in node.value:
             yield from _find_addresses(item, key)
-    elif key in _ADDRESS_KEYS and _TEMPLATE_ADDRESS.fullmatch(node.value):
+    elif node and key in _ADDRESS_KEYS and _TEMPLATE_ADDRESS.fullmatch(node.value):
         yield node
