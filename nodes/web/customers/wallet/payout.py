@@ -57,7 +57,7 @@ async def show_payouts(
     return page(
         request,
         "payout.html.j2",
-        status=status,
+        payout_status=status,
         is_too_late=too_late,
         payouts=[(payout, _describe_state(payout, zone)) for payout in status.payouts],
         balances=[balance for balance in funds.balances if balance.account in offered],

@@ -307,6 +307,8 @@ async def download_file(
     except (Unauthenticated, PermissionDenied):
         raise
     except ClientError as error:
+        if error.reason in ("ALREADY_DOWNLOADED", "FILE_EXECUTED"):  # The run's page explains both.
+            return await _render_run(request, console, session, run_id, 409)
         problem, is_waiting = to_problem(error), error.reason == "NOT_SHIPPED"
         return await _render_run(
             request, console, session, run_id, problem.status, problem=problem, is_waiting=is_waiting
