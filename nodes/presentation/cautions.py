@@ -13,7 +13,10 @@ ADVICE_LABEL = "Take care"
 """The label of the advice that accompanies every proposal of its kind."""
 
 CHECK_WHO_ASKS = "Check who is asking. Whoever receives the new activation link can spend this member's money."
-CHECK_LISTED_CREDITS = "Check that nobody has sent any of this money back, or has deposited it by hand."
+CHECK_LISTED_CREDITS = (
+    "Check that your online banking shows each of these transfers, and that nobody has sent its money back or has"
+    " deposited it by hand."
+)
 RECOVERED_WINDOW = (
     "This window replaces the windows that were lost with the gateway's database. It contains only the amounts"
     " that they settled."
@@ -30,6 +33,15 @@ def warn_of_shortfall(available_minor: int, refundable_minor: int, currency: str
     )
 
 
+_CREDIT_CAUTIONS: dict[int, str] = {
+    State.MATCHED: "The next upload of its statement credits it. If you send the money back, dismiss it first.",
+    State.POSSIBLE_DUPLICATE: "Credit it only if your online banking shows this amount, and it was not credited"
+    " earlier.",
+    State.LISTED: "No upload credits it, for example because it was imported with a correction, or before its"
+    " member had an account. Credit it only if your online banking shows it, and she has not received it yet.",
+    State.REVERSED: "Credit it only if the reversal belongs to another transfer. If it has been deposited by hand,"
+    " say so when you dismiss it, which puts its reversal on the list.",
+}
 _PAYOUT_CAUTIONS: dict[int, str] = {
     State.PAYOUT_RETURNED: "Resolve the payout under Payouts, which also removes this entry from the list.",
     State.PAYOUT_DIVERTED: "Somebody may have edited the payout file. Ask the real bank to recall the transfer,"
@@ -44,8 +56,6 @@ _PAYOUT_CAUTIONS: dict[int, str] = {
 
 def warn_of_transfer(state: int, is_credit: bool) -> str:
     """Return what to check before resolving a bank transfer in this `State`, which may be nothing."""
-    if state == State.POSSIBLE_DUPLICATE:
-        return "Credit it only if your online banking shows this amount, and it was not credited earlier."
     if state in _PAYOUT_CAUTIONS:
         return _PAYOUT_CAUTIONS[state]
     if state == State.REVERSAL and is_credit:
@@ -62,12 +72,7 @@ def warn_of_transfer(state: int, is_credit: bool) -> str:
             " withdraw it if it has been credited. If you have sent the recalled money back yourselves, dismiss"
             " only the reversal, and assign any later transfer of that member that is listed."
         )
-    if state == State.REVERSED:
-        return (
-            "Credit it only if the reversal belongs to another transfer. If it has been deposited by hand, say so"
-            " when you dismiss it, which puts its reversal on the list."
-        )
-    return ""
+    return _CREDIT_CAUTIONS.get(state, "")
 
 
 def warn_of_dismissals(entries: Iterable[tuple[int, bool]]) -> list[str]:

@@ -1,21 +1,25 @@
 """Keeps the recorded bank transfers in step with the deposits that a recovery has kept.
 
-A transfer's record has no time, and no hash chain covers it. After a step back, only two things therefore show
-that a transfer was recorded in time: a backup from before the chosen moment, and a decision on its deposit. All
-other records are dropped, because a thief may have forged or dismissed them. Uploading the statements again brings
-the real transfers back, and credits none of them twice, because a transfer's ID is the key of its deposit.
+A transfer's record has no time, and no hash chain covers it. After a step back, only three things therefore show
+that a transfer was recorded in time: a backup from before the chosen moment, a decision on its deposit, and the
+time of its dismissal. All other records are dropped, because a thief may have forged them. Another upload
+brings the real transfers back, and credits none twice, because a transfer's ID is the key of its deposit.
 
-The accounts and their corrections are the backup's. A record that only its deposit has kept is not counted until
-an upload contains it again, so that upload continues the backup's balance. An account that the backup
-lacks keeps only its start, and only if a deposit shows that it was started in time. Otherwise, uploading the
+A later dismissal is undone, because a thief may have made it. It may also be honest, and no step back returns
+money that staff have sent back. Such a transfer therefore stays in the list, where no upload credits it.
+
+The accounts and their corrections are the backup's. A record that the backup lacks is not counted until
+an upload contains it again, so that upload continues the backup's balance. An account that the backup lacks keeps
+only its start, and only if a deposit or a dismissal shows that it was started in time. Otherwise, uploading the
 newest statement first would start it afresh, and the earlier transfers would be ignored.
 """
 
 from collections import Counter
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition, State, state_of
+from nodes.core.closed_loop.bank_transfers import Answer, BankTransfer, Disposition, State, state_of
 from nodes.core.closed_loop.real_account import add_days
 from nodes.core.models import Decision
 from nodes.gateway.services.bulk_funding.attempts import load_outcomes
@@ -23,25 +27,33 @@ from nodes.storage.gateway_tables import BANK_TRANSFER, save_bank_transfers
 from nodes.storage.interface import GatewayStore
 
 
-async def take_bank_transfers_back(store: GatewayStore, latest: GatewayStore) -> tuple[list[BankTransfer], str]:
-    """Add the transfers of ``latest`` whose deposits were decided in ``store``, which has the backup's transfers.
+async def take_bank_transfers_back(
+    store: GatewayStore, latest: GatewayStore, at_us: int
+) -> tuple[list[BankTransfer], str]:
+    """Add what ``latest`` proves about the transfers at ``at_us`` to ``store``, which has the backup's transfers.
 
     Without its record, a transfer that release 3.1 has credited would be credited again from another export.
-    Returns the transfers that are dismissed only in ``latest``, and the earliest booking date of an entry that
-    is dropped or no longer counted, or "".
+    Returns the transfers whose dismissals are undone, and the earliest booking date of an entry that is dropped or
+    no longer counted, or "".
     """
     undismissed, dropped_dates, started = [], set[str](), set[str]()
+    paired_ids = await _find_timely_pairs(latest, at_us)
     async for change in latest.tables.snapshot([BANK_TRANSFER]):
         outcomes, kept = await load_outcomes(store, [transfer.row_id for transfer in change.rows]), []
         for now in change.rows:
-            then = await store.tables.bank_transfers.load(now.id)
-            if now.is_dismissed and not (then and then.is_dismissed):
-                undismissed.append(now)
-            if (outcome := outcomes.get(now.row_id)) and (row := _take_back(then, now, outcome)) != then:
+            then, outcome = await store.tables.bank_transfers.load(now.id), outcomes.get(now.row_id)
+            answers, is_paired = _answers_until(now, at_us), (now.credit_id or now.id) in paired_ids
+            is_timely = bool(outcome or answers or is_paired)
+            row = None
+            if then or is_timely or _may_be_repaid(now):
+                row = _take_back(then, now, outcome, answers, is_paired=is_paired)
+            if row and row != then:
                 kept.append(row)
-            if not (outcome or then) or (now.is_counted and not (then and then.is_counted)):
+            if now.is_dismissed and not (row and row.is_dismissed):
+                undismissed.append(now)
+            if not row or (now.is_counted and not row.is_counted):
                 dropped_dates.add(now.booking_date)
-            if outcome and now.is_counted and not now.text_digest:
+            if is_timely and now.is_counted and not now.text_digest:
                 started.add(now.iban)
         if kept:
             await store.commit(save_bank_transfers(kept))
@@ -53,23 +65,61 @@ async def take_bank_transfers_back(store: GatewayStore, latest: GatewayStore) ->
     return undismissed, min(dropped_dates, default="")
 
 
-def _take_back(then: BankTransfer | None, now: BankTransfer, outcome: Decision) -> BankTransfer:
+def _answers_until(transfer: BankTransfer, at_us: int) -> list[Answer]:
+    return [answer for answer in transfer.answers if answer.at_us <= at_us]
+
+
+async def _find_timely_pairs(latest: GatewayStore, at_us: int) -> set[str]:
+    """Return the IDs of the credits that a dismissal shows to have been reversed by ``at_us``.
+
+    Both entries of such a pair are kept, or an upload could pair one of them with a member's next transfer.
+    """
+    credit_ids = set[str]()
+    async for change in latest.tables.snapshot([BANK_TRANSFER]):
+        for transfer in change.rows:
+            if not (answers := _answers_until(transfer, at_us)):
+                continue
+            # A credit gets a reversal date only before its dismissal. This answer may have reopened a reversal.
+            is_in_wallet = transfer.is_reversed and answers[-1].disposition is Disposition.DEPOSITED_BY_HAND
+            if transfer.credit_id or transfer.reversal_date or is_in_wallet:
+                credit_ids.add(transfer.credit_id or transfer.id)
+    return credit_ids
+
+
+def _may_be_repaid(transfer: BankTransfer) -> bool:
+    """Return whether an upload could credit a transfer whose money, as staff have said, has gone elsewhere."""
+    repaid = Disposition.SENT_BACK, Disposition.DEPOSITED_BY_HAND
+    return bool(transfer.reference) and any(answer.disposition in repaid for answer in transfer.answers)
+
+
+def _take_back(
+    then: BankTransfer | None,
+    now: BankTransfer,
+    outcome: Decision | None,
+    answers: Sequence[Answer],
+    *,
+    is_paired: bool,
+) -> BankTransfer:
+    """Return the record to keep. ``then`` is the backup's, and ``answers`` are those that staff gave in time."""
     # The ID is a hash of what describes the transfer, so a thief can have changed only the marks.
-    kept = then or replace(
-        now,
-        is_reversal=False,
-        credit_id="",
-        is_reversed=False,
-        reversal_date="",
-        is_dismissed=False,
-        is_counted=False,
-        disposition=Disposition.UNSPECIFIED,
-    )
-    if outcome.is_committed:
+    unpaired = replace(now, is_reversal=False, credit_id="", is_reversed=False, reversal_date="", is_counted=False)
+    kept = then or replace(unpaired.with_answers([]), is_open=True)
+    if is_paired:
+        kept = replace(kept, is_reversal=now.is_reversal, is_reversed=True, credit_id=now.credit_id)
+        kept = replace(kept, reversal_date=now.reversal_date)
+        if not (now.is_credit or kept.is_dismissed):
+            kept = replace(kept, is_open=True) if now.is_open or now.is_dismissed else kept.close()
+    if outcome and outcome.is_committed:
         return kept.close(outcome)
-    # The money of a declined transfer may really have been sent back, so no upload may credit it unasked.
-    is_doubtful = (now.is_dismissed or now.is_reversed) and not (kept.is_dismissed or kept.is_reversed)
-    return replace(kept, is_possible_duplicate=True) if is_doubtful else kept
+    if answers:
+        # Staff have dismissed the entry as what it is now, because a new state would have undone the dismissal.
+        kept = replace(kept, is_reversal=now.is_reversal, payout_reference=now.payout_reference)
+        return replace(kept, payout_state=now.payout_state).with_answers(answers).close()
+    if not now.is_credit or kept.is_dismissed or kept.is_reversed:
+        return kept
+    if (now.is_dismissed or now.is_reversed) and (outcome or not then):
+        return replace(kept, is_possible_duplicate=True)
+    return replace(kept, is_listed=True) if now.is_listed or now.answers else kept
 
 
 async def reopen_bank_transfers(store: GatewayStore) -> None:

@@ -447,7 +447,9 @@ async def _keep_if_saved_in_time(back: _Histories, table: str) -> None:
 
 async def _take_transfers_back(back: _Histories, table: str) -> None:
     await _keep_if_saved_in_time(back, table)
-    undismissed, back.result.first_forgotten_date = await take_bank_transfers_back(back.store, back.latest)
+    undismissed, back.result.first_forgotten_date = await take_bank_transfers_back(
+        back.store, back.latest, back.at_us
+    )
     back.result.undismissed = [
         f"{format_money(transfer.amount_minor, transfer.currency)} of {transfer.booking_date}"
         for transfer in sorted(undismissed, key=lambda transfer: transfer.booking_date, reverse=True)

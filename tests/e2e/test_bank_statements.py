@@ -199,27 +199,70 @@ def test_overlapping_statements_credit_each_transfer_once_and_staff_assign_the_r
 
 
 @pytest.mark.ci
-def test_a_second_upload_credits_what_was_declined_and_lists_a_return(campus, operators, bank):
+def test_only_staff_credit_what_was_declined_and_a_return_leads_to_its_deposit(campus, operators, bank):
     (olga, omar), before, path = operators, balances(campus), campus.folder / "declined.xml"
     member = next(name for name in reversed(MEMBERS) if reference_of(f"{name}@UNI")[4] == "0")
     reference = reference_of(f"{member}@UNI")
-    path.write_bytes(bank.file(credit := bank.transfer(reference[:4] + reference[5:], "50.00", 1)))
+    entries = bank.transfer(reference[:4] + reference[5:], "50.00", 1), bank.top_up(member, "5.00", 1)
+    path.write_bytes(bank.file(*entries))
     campus.run("account", "freeze", f"{member}@UNI", "--reason", "a test")
     campus.run("account", "deposit-statement", path, "--yes", expect=3)
     campus.run("account", "unfreeze", f"{member}@UNI", "--reason", "a test")
-    notice = preview(olga, path.read_bytes()).locator("#retried").inner_text()
-    button(olga, "Import the statement").click()
+    campus.run("account", "deposit-statement", path, "--yes", expect=3)
+    expect(preview(olga, path.read_bytes())).to_contain_text("nothing new")
+    olga.goto("/top-ups")
+    for amount in "€50.00", "€5.00":
+        olga.get_by_label(f"Tick {amount}").check()
+    look_at(olga, "top-ups-ticked")
+    button(olga, "Credit the ticked…").click()
+    expect(olga.get_by_role("form", name="Credit €55.00 in 2")).to_be_visible()
+    look_at(olga, "credit-several")
+    confirm(olga, "the account is open again")
     expect(olga.get_by_text("Waiting for a second operator")).to_be_visible()
     assert not gains(campus, before)
     accept(olga, omar)
-    expect(omar.locator("main")).to_contain_text(notice)
     campus.run("account", "deposit-statement", path, "--yes")
 
     returned = bank.transfer(reference, "-50.00", 2, camt.tag("RtrInf/Rsn/Cd", "FOCR"))
-    path.write_bytes(bank.file(returned, after=[credit]))
+    path.write_bytes(bank.file(returned, after=entries))
     report = json.loads(campus.run("account", "deposit-statement", path, "--yes", "-o", "json", expect=3))
     assert [row["account"] for row in report["to_dismiss"]] == [f"{member}@UNI"]
-    assert gains(campus, before) == {member: 5000}
+    assert gains(campus, before) == {member: 5500}
+    olga.goto(f"/top-ups/{report['to_dismiss'][0]['id']}")
+    expect(olga.locator("#recalled")).to_contain_text(f"{member}@UNI")
+    look_at(olga, "reversal")
+    olga.locator("#recalled").get_by_role("link", name="The deposit").click()
+    expect(olga.locator("main")).to_contain_text("€50.00")
+
+
+@pytest.mark.ci
+def test_one_proposal_dismisses_the_recalled_cents_of_all_pages_but_not_a_real_recall(campus, operators, bank):
+    (olga, omar), path, recall = operators, campus.folder / "cents.xml", camt.tag("RtrInf/Rsn/Cd", "FOCR")
+    entries = []
+    for text, amount in [("hello", "0.01"), (reference_of("m2@UNI"), "0.01")] * 60 + [
+        (reference_of("m3@UNI"), "2")
+    ]:
+        entries.append((bank.transfer(text, amount, 1), bank.transfer(text, f"-{amount}", 2, recall)))
+    credited, recalled = zip(*entries, strict=True)
+    for content in bank.file(*credited), bank.file(*recalled, after=credited):
+        path.write_bytes(content)
+        campus.run("account", "deposit-statement", path, "--yes", expect=3)
+    olga.goto("/top-ups")
+    olga.locator("#all-pages summary").click()
+    olga.get_by_label("Each of at most").fill("0.01")
+    button(olga, "Dismiss them…").click()
+    expect(olga.get_by_role("form", name="Dismiss 120 entries")).to_be_visible()
+    look_at(olga, "dismiss-several")
+    confirm(olga, "a stranger's cents")
+    accept(olga, omar)
+    look_at(omar, "dismiss-several-proposal")
+    report = json.loads(campus.run("account", "deposit-statement", path, "--yes", "-o", "json", expect=3))
+    assert [row["amount_minor"] for row in report["to_dismiss"]] == [200]
+
+    olga.goto("/top-ups/several?verb=dismiss&kind=recalls")
+    confirm(olga, "they have paid it back")
+    accept(olga, omar)
+    campus.run("account", "deposit-statement", path, "--yes")
 
 
 @pytest.mark.ci

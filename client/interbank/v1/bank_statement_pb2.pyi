@@ -548,6 +548,7 @@ class BankTransfer(google.protobuf.message.Message):
     CREDIT_ID_FIELD_NUMBER: builtins.int
     CAN_CREDIT_WITH_OTHERS_FIELD_NUMBER: builtins.int
     CAN_DISMISS_WITH_OTHERS_FIELD_NUMBER: builtins.int
+    NEEDS_DISPOSITION_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The identity of the transfer. It is empty for an entry that is never recorded."""
     state: Global___BankTransferState.ValueType
@@ -578,6 +579,8 @@ class BankTransfer(google.protobuf.message.Message):
     """True if `ResolveTransfers` can credit the transfer to `entry.account`."""
     can_dismiss_with_others: builtins.bool
     """True if `ResolveTransfers` can dismiss the entry."""
+    needs_disposition: builtins.bool
+    """True if `ResolveTransfers` needs a `disposition` to dismiss the entry."""
     @property
     def entry(self) -> Global___BankStatementEntry:
         """The entry. Its `account` is the account that has been credited, that the bank has declined, or that is to be
@@ -609,9 +612,10 @@ class BankTransfer(google.protobuf.message.Message):
         credit_id: builtins.str = ...,
         can_credit_with_others: builtins.bool = ...,
         can_dismiss_with_others: builtins.bool = ...,
+        needs_disposition: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["dismissed_at", b"dismissed_at", "entry", b"entry"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "can_credit_with_others", b"can_credit_with_others", "can_dismiss_with_others", b"can_dismiss_with_others", "credit_id", b"credit_id", "dismissed_at", b"dismissed_at", "disposition", b"disposition", "entry", b"entry", "id", b"id", "is_open", b"is_open", "is_recorded", b"is_recorded", "is_retry", b"is_retry", "name", b"name", "payout_reference", b"payout_reference", "reason", b"reason", "state", b"state", "transaction_id", b"transaction_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "can_credit_with_others", b"can_credit_with_others", "can_dismiss_with_others", b"can_dismiss_with_others", "credit_id", b"credit_id", "dismissed_at", b"dismissed_at", "disposition", b"disposition", "entry", b"entry", "id", b"id", "is_open", b"is_open", "is_recorded", b"is_recorded", "is_retry", b"is_retry", "name", b"name", "needs_disposition", b"needs_disposition", "payout_reference", b"payout_reference", "reason", b"reason", "state", b"state", "transaction_id", b"transaction_id"]) -> None: ...
 
 Global___BankTransfer: typing_extensions.TypeAlias = BankTransfer
 

@@ -21,6 +21,7 @@ from nodes.web.staff.money import (
     reversals,
     settlement,
     top_ups,
+    unmatched,
 )
 from nodes.web.staff.monitor import Monitor
 from nodes.web.staff.oversight import audit_log, proposals
@@ -37,6 +38,7 @@ _STAFF_SCREENS = Screens(
             drawers,
             users,
             top_ups,
+            unmatched,
             member_import,
             user_tasks,
             payout_iban,

@@ -45,6 +45,7 @@ from nodes.core.closed_loop.transfer_resolutions import (
     is_depositable,
     may_credit_with_others,
     may_dismiss_with_others,
+    needs_disposition,
 )
 from nodes.core.models import Decision, Reason
 from nodes.gateway.batch import GatewayState, ReadState
@@ -531,6 +532,7 @@ def _encode_item(item: Item, name: str, bank: str) -> pb.BankTransfer:
         message.credit_id = transfer.credit_id
         message.can_credit_with_others = may_credit_with_others(transfer, item.state)
         message.can_dismiss_with_others = may_dismiss_with_others(transfer, item.state)
+        message.needs_disposition = needs_disposition(transfer)
         if answers := transfer.answers:
             message.dismissed_at.FromMicroseconds(answers[0].at_us)
     if item.outcome and item.state is State.CREDITED:

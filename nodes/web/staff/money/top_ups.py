@@ -1,4 +1,4 @@
-"""The Top-ups screen, on which an operator uploads bank statements or a CSV file, and resolves transfers.
+"""The Top-ups screen, on which an operator uploads bank statements or a CSV file, and sees what is unmatched.
 
 The console stores no upload. The browser sends the file once for the preview, and again to confirm it, together
 with the digest of the request that the preview showed. If the file or the records have changed in between, the
@@ -6,42 +6,53 @@ operator gets a new preview instead. After an interruption, that preview shows w
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from hashlib import sha256
-from typing import Annotated
+from typing import NamedTuple
 
-from fastapi import APIRouter, Form, Path, Request, Response
+from fastapi import APIRouter, Request, Response
 from google.protobuf.message import Message
 from starlette.datastructures import FormData, UploadFile
 
-from interbank import ClientError, InvalidArgument, NotFound, PermissionDenied, Unauthenticated
+from interbank import ClientError, InvalidArgument, PermissionDenied, Unauthenticated
 from interbank.deadlines import deadlines
 from interbank.money import parse_amount
 from interbank.names import payment_id_from_key
-from interbank.v1 import admin_pb2, funding_pb2
 from interbank.v1 import bank_statement_pb2 as pb
+from interbank.v1 import funding_pb2
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, TransactionKind
 from nodes.bank_statements import transfers as bank_transfers
 from nodes.bank_statements.archives import File
 from nodes.bank_statements.upload import read_upload
+from nodes.core.closed_loop.bank_transfers import State
 from nodes.core.models import Kind
 from nodes.http_server.problems import to_problem
 from nodes.spreadsheets.funding_file import read_funding_file
-from nodes.web.base.pages import load_page, page
+from nodes.web.base.pages import page
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
-from nodes.web.staff.people import load_owners
 
-_CANDIDATES_MAX = 20
-_WORDS = {
+
+class EntryKind(NamedTuple):
+    """Unmatched entries that an operator can choose from all pages at once."""
+
+    label: str
+    states: Collection[int]
+
+
+KINDS = {
+    "recalls": EntryKind("Reversals, and the credits that they took back", (State.REVERSAL, State.REVERSED)),
+    "named": EntryKind("Credits for a known member", (State.MATCHED, State.DECLINED, State.LISTED)),
+    "unnamed": EntryKind("Credits for which no member was found", (State.UNMATCHED,)),
+    "all": EntryKind("Entries of every kind", tuple(State)),
+}
+WORDS = {
     "describe_state": bank_transfers.describe_state,
     "describe_early": bank_transfers.describe_early,
     "describe_payout_faults": bank_transfers.describe_payout_faults,
     "count_and_total": bank_transfers.count_and_total,
     "dispositions": bank_transfers.DISPOSITIONS,
 }
-
-_Id = Annotated[str, Path(pattern="^[0-9a-f]{1,32}$")]
 
 router = APIRouter(prefix="/top-ups")
 
@@ -53,23 +64,23 @@ async def show_top_ups(
     """Show the forms for uploads, and a page of the unmatched transfers. ``after`` is a page token."""
     query = pb.ListUnmatchedTransfersRequest(page_token=after)
     listed = await session.call(console, lambda gateway: gateway.bank_statements.ListUnmatchedTransfers, query)
-    return page(request, "top_ups.html.j2", 200, listed=listed, **_WORDS)
+    return page(request, "top_ups.html.j2", 200, listed=listed, kinds=KINDS, **WORDS)
 
 
 # These two routes declare no fields, because FastAPI would read the body before `current_session` allows its size.
 @router.post("/statement", dependencies=[requires_role_for("BankStatementService/ImportStatement")])
 async def upload_statement(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Preview bank statements, or import them if the operator has confirmed that preview."""
-    return await _answer(request, _import_statement(request, console, session))
+    return await answer_in_form(request, _import_statement(request, console, session))
 
 
 @router.post("/list", dependencies=[requires_role_for("FundingService/RunBatch")])
 async def upload_list(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Preview a CSV file of deposits or withdrawals, or run it if the operator has confirmed that preview."""
-    return await _answer(request, _run_batch(request, console, session))
+    return await answer_in_form(request, _run_batch(request, console, session))
 
 
-async def _answer(request: Request, response: Awaitable[Response]) -> Response:
+async def answer_in_form(request: Request, response: Awaitable[Response]) -> Response:
     """Return ``response``, or show its error inside the form, which keeps its file."""
     try:
         return await response
@@ -93,7 +104,8 @@ def _read_amount(form: FormData, field: str, parse: Callable[[str, str], int], c
         raise InvalidArgument(f"check the {field.replace('_', ' ')}: {error}") from None
 
 
-def _digest(order: Message) -> str:
+def digest_of(order: Message) -> str:
+    """Return the value with which a confirmation proves what its preview showed."""
     return sha256(order.SerializeToString(deterministic=True)).hexdigest()
 
 
@@ -113,7 +125,7 @@ async def _import_statement(request: Request, console: Console, session: Session
         console, lambda gateway: gateway.bank_statements.PreviewStatement, query, timeout_s
     )
     order, transfers = bank_transfers.request_import(statement, preview.transfers, correction), preview.transfers
-    digest, refusal = _digest(order), preview.refusal if preview.HasField("refusal") else None
+    digest, refusal = digest_of(order), preview.refusal if preview.HasField("refusal") else None
     if is_done := form.get("previewed") == digest and not refusal:
         if preview.starts_account and form.get("earlier_cash"):
             order.earlier_cash_minor = _read_amount(form, "earlier_cash", parse_amount, currency)
@@ -126,7 +138,7 @@ async def _import_statement(request: Request, console: Console, session: Session
     context |= {"groups": bank_transfers.group_transfers(transfers), "fingerprint": fingerprint}
     context |= {"refusal": refusal, "correction": correction, "wants_correction": "corrects" in form}
     context |= {"is_done": is_done, "digest": digest, "is_outdated": "previewed" in form and not is_done}
-    return page(request, "top_ups_statement.html.j2", 200, **context, **_WORDS)
+    return page(request, "top_ups_statement.html.j2", 200, **context, **WORDS)
 
 
 async def _run_batch(request: Request, console: Console, session: Session) -> Response:
@@ -154,7 +166,7 @@ async def _run_batch(request: Request, console: Console, session: Session) -> Re
     order = funding_pb2.RunBatchRequest(batch=funding_pb2.FundingBatch(kind=batch.kind, key=batch.key))
     order.batch.rows.extend(result.row for result in results if result.row.amount_minor)
     order.whole_balance_accounts.extend(row.account for row in file.rows if not row.amount_minor)
-    if is_done := form.get("previewed") == _digest(order):
+    if is_done := form.get("previewed") == digest_of(order):
         results = (await session.call(console, lambda gateway: gateway.funding.RunBatch, order, timeout_s)).results
     context: dict[str, object] = {
         "verb": "Deposit" if kind is Kind.DEPOSIT else "Withdraw",
@@ -162,59 +174,5 @@ async def _run_batch(request: Request, console: Console, session: Session) -> Re
         "left": [result for result in results if result.outcome != OUTCOME_COMMITTED and result.row.amount_minor],
         "warnings": [*file.warnings, *preview.warnings],
     }
-    context |= {"is_done": is_done, "digest": _digest(order), "is_outdated": "previewed" in form and not is_done}
-    return page(request, "top_ups_list.html.j2", 200, **context, **_WORDS)
-
-
-@router.get("/{transfer_id}")
-async def show_transfer(
-    request: Request,
-    console: CurrentConsole,
-    session: CurrentSession,
-    transfer_id: _Id,
-    q: str | None = None,
-    account: str = "",
-) -> Response:
-    """Show a transfer with the members who match ``q``, or with the form that assigns it to ``account``."""
-    query = pb.ListUnmatchedTransfersRequest(id=transfer_id)
-    listed = await session.call(console, lambda gateway: gateway.bank_statements.ListUnmatchedTransfers, query)
-    if not listed.transfers:
-        raise NotFound("there is no such transfer")
-    [transfer] = listed.transfers
-    if q is None:
-        q = transfer.entry.account.partition("@")[0] or transfer.entry.counterparty
-    search, found = admin_pb2.ListUsersRequest(search=q, page_size=_CANDIDATES_MAX), admin_pb2.ListUsersResponse()
-    if q and not account:
-        try:
-            found = await session.call(console, lambda gateway: gateway.admin.ListUsers, search)
-        except InvalidArgument:  # A payer's name can be any text.
-            found.Clear()
-    owner = (await load_owners(console, session, [account])).get(account)
-    context = {"transfer": transfer, "q": q, "found": found, "account": account, "owner": owner}
-    return page(request, "top_ups_transfer.html.j2", 200, **context, **_WORDS)
-
-
-@router.post("/{transfer_id}", dependencies=[requires_role_for("BankStatementService/ResolveTransfer")])
-async def resolve_transfer(  # noqa: PLR0913, PLR0917 - the fields of the form
-    request: Request,
-    console: CurrentConsole,
-    session: CurrentSession,
-    transfer_id: _Id,
-    account: Annotated[str, Form()] = "",
-    reason: Annotated[str, Form()] = "",
-    despite_reversal: Annotated[bool, Form()] = False,
-    disposition: Annotated[int, Form(ge=0, le=max(bank_transfers.DISPOSITIONS))] = 0,
-) -> Response:
-    """Credit a transfer to ``account``, or dismiss it as ``disposition`` says. It is safe to repeat."""
-
-    async def resolve() -> Response:
-        order = pb.ResolveTransferRequest(
-            id=transfer_id, account=account, reason=reason, despite_reversal=despite_reversal
-        )
-        order.disposition = pb.TransferDisposition.ValueType(disposition)
-        await session.call(
-            console, lambda gateway: gateway.bank_statements.ResolveTransfer, order, deadlines.slow_call_s
-        )
-        return load_page(f"/top-ups/{transfer_id}")
-
-    return await _answer(request, resolve())
+    context |= {"is_done": is_done, "digest": digest_of(order), "is_outdated": "previewed" in form and not is_done}
+    return page(request, "top_ups_list.html.j2", 200, **context, **WORDS)

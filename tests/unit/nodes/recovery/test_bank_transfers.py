@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from interbank.blocking import run_without_loop
-from nodes.core.closed_loop.bank_transfers import State, StatementEntry, state_of
+from nodes.core.closed_loop.bank_transfers import Disposition, State, StatementEntry, state_of
 from nodes.core.closed_loop.real_account import Correction
 from nodes.core.closed_loop.statements import Part, Recorded, Statement, plan_import
 from nodes.core.models import Kind
@@ -123,6 +123,62 @@ def test_a_declined_transfer_that_staff_may_have_sent_back_waits_for_them(site):
         nodes.pay()
     go_back(site)
     assert (read_open(site), state_on_upload(site, 1)) == ({1: True}, State.POSSIBLE_DUPLICATE)
+
+
+def store_rows(nodes, *rows):
+    run_without_loop(nodes.gateway.store.commit(save_bank_transfers(rows)))
+
+
+def now_us():
+    return time.time_ns() // 1000
+
+
+@pytest.mark.parametrize("backup", ["none", "open", "dismissed"])
+def test_a_dismissal_survives_with_the_answer_that_it_had_at_the_chosen_moment(site, backup):
+    dismissed = transfer_of(80).dismiss(now_us(), Disposition.OWN_MONEY).close()
+    if backup != "none":
+        with site.running() as nodes:
+            store_rows(nodes, transfer_of(80) if backup == "open" else dismissed)
+        site.back_up("second")
+    corrected = dismissed.dismiss(now_us(), Disposition.DEPOSITED_BY_HAND)
+    with thief(site) as nodes:
+        forged = corrected.dismiss(nodes.now_us, Disposition.CASH_PAID_IN)
+        store_rows(nodes, forged.dismiss(nodes.now_us + 1, Disposition.SENT_BACK)), nodes.pay()
+    result = go_back(site)
+    assert (read_rows(site), result.step_back.undismissed) == ([corrected], [])
+    assert state_on_upload(site, 80, bank_reference="another export") is State.DISMISSED
+
+
+@pytest.mark.parametrize(("is_in_backup", "state"), [(True, State.LISTED), (False, State.POSSIBLE_DUPLICATE)])
+def test_no_upload_credits_a_transfer_that_was_sent_back_after_the_chosen_moment(site, is_in_backup, state):
+    entry = StatementEntry("2027-01-05", 80, "INR", reference="RF18")
+    [waiting] = plan(entry).transfers
+    waiting = replace(waiting, account="bob@SBI", is_counted=False)
+    if is_in_backup:
+        with site.running() as nodes:
+            store_rows(nodes, waiting)
+        site.back_up("second")
+    with thief(site) as nodes:
+        store_rows(nodes, waiting.dismiss(nodes.now_us, Disposition.SENT_BACK).close()), nodes.pay()
+    assert go_back(site).step_back.undismissed == ["₹0.80 of 2027-01-05"]
+    [found] = plan(entry, recorded=Recorded(transfers=read_rows(site))).transfers
+    assert (state_of(found, None), found.is_open) == (state, True)
+
+
+@pytest.mark.parametrize("dismissed", ["credit", "reversal"])
+def test_a_dismissal_keeps_the_other_entry_of_its_pair(site, dismissed):
+    credit = replace(transfer_of(80), is_reversed=True, reversal_date="2027-01-05")
+    reversal = replace(
+        credit, id="f" * 32, is_credit=False, is_reversal=True, reversal_date="", credit_id=credit.id
+    )
+    if dismissed == "credit":
+        rows = credit.dismiss(now_us()).close(), reversal.close()
+    else:
+        rows = credit, reversal.dismiss(now_us()).close()
+    with thief(site) as nodes:
+        store_rows(nodes, *rows), nodes.pay()
+    go_back(site)
+    assert {*read_rows(site)} == {*rows}
 
 
 @pytest.mark.parametrize("has_earlier_backup", [True, False])

@@ -525,7 +525,7 @@ async def test_a_statement_with_bad_parts_is_refused(office, statement, field):
 
 
 async def test_the_disposition_of_a_dismissed_credit_can_be_corrected_and_a_debit_has_none(office):
-    await office.upload(STRANGER, transfer(is_credit=False, text="fee"))
+    await office.upload(STRANGER, transfer(is_credit=False))
     [found], [debit] = await office.unmatched(), [row for row in await office.rows() if not row.is_credit]
     await office.resolve(found, disposition=Disposition.OWN_MONEY)
     request = pb.ResolveTransferRequest(
@@ -536,7 +536,7 @@ async def test_the_disposition_of_a_dismissed_credit_can_be_corrected_and_a_debi
     assert await refusal(office.describe(request)) == "FAILED_PRECONDITION"
     assert (await office.resolve(found)).disposition == Disposition.CASH_PAID_IN
     assert await refusal(office.resolve(found, disposition=9)) == "INVALID_ARGUMENT disposition"
-    assert (debit.text, await refusal(office.resolve(debit))) == ("fee", "FAILED_PRECONDITION")
+    assert await refusal(office.resolve(debit)) == "FAILED_PRECONDITION"
 
 
 async def test_a_daily_import_reads_no_earlier_day(office):
