@@ -79,6 +79,12 @@ class Part(NamedTuple):
     """The number of the page, which is 1 if the bank does not number them."""
     rank: tuple[int, str]
     """The bank's sequence number and the time of creation, by which the parts of one day are sorted."""
+    sequence_number: int
+    """The number of a statement, or 0. Reports have a counter of their own, and may be fetched at any time."""
+    previous_closing_day: str
+    """The date of a statement's previous closing balance (PRCD), or ""."""
+    from_day: str
+    """The first day of the period that the part names, if that period begins at midnight, or ""."""
 
 
 def read_file(name: str, data: bytes, entries_left: int) -> list[Part]:
@@ -100,7 +106,7 @@ def read_file(name: str, data: bytes, entries_left: int) -> list[Part]:
             balances = _read_balances(element)
             for position, entry in enumerate(element.iterfind("Ntry"), 1):
                 place = f"entry {position} of statement {number}"
-                entries += _read_transfers(entry, account)
+                entries += _read_transfers(entry, account, position)
                 if len(entries) > entries_left:
                     break
         except ValueError as error:
@@ -108,6 +114,8 @@ def read_file(name: str, data: bytes, entries_left: int) -> list[Part]:
         if (entries_left := entries_left - len(entries)) < 0:
             raise ValueError(f"there are more than {ENTRIES_MAX:,} entries in all; import fewer days at a time")
         page = _text(element, "StmtPgntn/PgNb", "RptPgntn/PgNb") or message_page
+        sequence_number, is_report = _number(_text(element, "ElctrncSeqNb", "LglSeqNb")), element.tag == "Rpt"
+        previous_day = max((balance.day for balance in balances if balance.code == "PRCD"), default="")
         parts.append(
             Part(
                 f"{name}, statement {number}" if len(elements) > 1 else name,
@@ -116,7 +124,10 @@ def read_file(name: str, data: bytes, entries_left: int) -> list[Part]:
                 *_choose_balances(balances, entries),
                 id=_text(element, "Id"),
                 page=_number(page) or 1,
-                rank=(_number(_text(element, "ElctrncSeqNb", "LglSeqNb")), _text(element, "CreDtTm")),
+                rank=(sequence_number, _text(element, "CreDtTm")),
+                sequence_number=0 if is_report else sequence_number,
+                previous_closing_day="" if is_report else previous_day,
+                from_day=_read_from_day(element),
             )
         )
     return parts
@@ -165,6 +176,14 @@ def _check_prolog(data: bytes) -> None:
         raise ValueError(f"the file is not a bank statement; {_ADVICE}")
 
 
+def _read_from_day(element: _Element) -> str:
+    day, _, time = _text(element, "FrToDt/FrDtTm").partition("T")
+    if not time or time.startswith("00:00"):
+        with suppress(ValueError):  # Only the balances and the entries must be right.
+            return date.fromisoformat(day).isoformat()
+    return ""
+
+
 def _read_balances(element: _Element) -> list[Balance]:
     """Return the booked balances of a statement in the currency of its account, oldest first."""
     balances = []
@@ -199,7 +218,7 @@ def _choose_balances(
     return opening, closing
 
 
-def _read_transfers(entry: _Element, account: str) -> Iterator[BankStatementEntry]:
+def _read_transfers(entry: _Element, account: str, position: int) -> Iterator[BankStatementEntry]:
     """Yield the transfers of an entry. Their amounts always add up to the amount that the bank booked."""
     if not (status := _text(entry, "Sts/Cd", "Sts/Prtry", "Sts")):
         raise ValueError("the status (Sts) is missing")
@@ -227,7 +246,9 @@ def _read_transfers(entry: _Element, account: str) -> Iterator[BankStatementEntr
         whole.text = whole.text or _text(entry, "AddtlNtryInf")[:_TEXT_MAX]
         yield whole
     elif len(details) > 1 and (parts := _split(whole, details, account)):
-        yield from parts
+        for part in parts:
+            part.batch_number = position
+            yield part
     else:
         # The text of one part would have the whole amount credited to the sender of that part.
         whole.text = "Several transfers that the bank booked as one"

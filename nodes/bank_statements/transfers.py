@@ -18,6 +18,8 @@ from interbank.v1.bank_statement_pb2 import (
     StatementPart,
 )
 from nodes.core.closed_loop.bank_transfers import PAYOUT_FAULTS, State
+from nodes.core.closed_loop.batches import shorten
+from nodes.core.closed_loop.skipped_days import SkippedDays, name_days
 from nodes.presentation.declines import explain_decline
 
 _STATES = {
@@ -25,7 +27,7 @@ _STATES = {
     State.CREDITED: "Credited",
     State.UNMATCHED: "No member found",
     State.DECLINED: "Declined",
-    State.POSSIBLE_DUPLICATE: "The balance does not vouch for it",
+    State.POSSIBLE_DUPLICATE: "Possible duplicate",
     State.DISMISSED: "Dismissed",
     State.DEBIT: "Debit",
     State.REVERSAL: "Reversal",
@@ -159,10 +161,20 @@ def describe_state(state: int, reason: int = 0) -> str:
 
 
 def describe_early(amounts_minor: Iterable[int], currency: str) -> str:
-    """Return the notice about the credits that precede the account's first imported statement."""
+    """Return the notice about the credits without a reference that precede the first imported statement."""
     return (
         f"The import ignores {count_and_total(amounts_minor, currency)} from before the first imported statement."
-        " If a member has not received such a top-up, deposit it by hand."
+        " None has a member's reference. If one is a top-up that its member has not received, deposit it by hand."
+    )
+
+
+def describe_skipped(gaps: Iterable[pb.StatementGap | SkippedDays]) -> str:
+    """Return the notice about the days that an upload has perhaps skipped, or an empty string."""
+    if not (days := [name_days(gap.first_date, gap.last_date) for gap in gaps]):
+        return ""
+    return (
+        f"No imported statement covers {shorten(days)}. If your online banking shows entries for those days,"
+        " download and upload them too."
     )
 
 

@@ -25,6 +25,8 @@ def read_upload(files: Iterable[File]) -> BankStatement:
         statement.entries.extend(part.entries)
         message = statement.parts.add(name=part.name, entry_count=len(part.entries))
         message.opening_date, message.closing_date = _period(part)
+        message.sequence_number, message.from_date = part.sequence_number, part.from_day
+        message.previous_closing_date = part.previous_closing_day
         if part.opening:
             message.opening_balance_minor, message.currency = part.opening.amount_minor, part.opening.currency
         if part.closing:
@@ -109,7 +111,12 @@ def _join_interim(parts: list[Part]) -> list[Part]:
 
 
 def _join(first: Part, second: Part) -> Part:
-    return first._replace(entries=first.entries + second.entries, closing=second.closing)
+    taken = max((entry.batch_number for entry in first.entries), default=0)
+    for entry in second.entries:
+        if entry.batch_number:
+            entry.batch_number += taken
+    number = first.sequence_number if second.sequence_number in (0, first.sequence_number) else 0
+    return first._replace(entries=first.entries + second.entries, closing=second.closing, sequence_number=number)
 
 
 def _continues(first: Part, second: Part) -> bool:

@@ -135,8 +135,8 @@ class _BankTransferStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapp
     BANK_TRANSFER_STATE_REPEATED: _BankTransferState.ValueType  # 12
     """An earlier part of the same upload contains the entry."""
     BANK_TRANSFER_STATE_BEFORE_START: _BankTransferState.ValueType  # 13
-    """The entry precedes the account's first imported statement, and is neither a member's credit nor a reversal of a
-    credit. It is not recorded.
+    """The entry precedes the account's first imported statement, and is neither a member's credit, nor the reversal of a
+    credit, nor names a payout. It is not recorded.
     """
     BANK_TRANSFER_STATE_PAYOUT_SENT: _BankTransferState.ValueType  # 14
     """The debit marks a payout, or the open payouts of a run, as sent."""
@@ -194,8 +194,8 @@ BANK_TRANSFER_STATE_REVERSED: BankTransferState.ValueType  # 11
 BANK_TRANSFER_STATE_REPEATED: BankTransferState.ValueType  # 12
 """An earlier part of the same upload contains the entry."""
 BANK_TRANSFER_STATE_BEFORE_START: BankTransferState.ValueType  # 13
-"""The entry precedes the account's first imported statement, and is neither a member's credit nor a reversal of a
-credit. It is not recorded.
+"""The entry precedes the account's first imported statement, and is neither a member's credit, nor the reversal of a
+credit, nor names a payout. It is not recorded.
 """
 BANK_TRANSFER_STATE_PAYOUT_SENT: BankTransferState.ValueType  # 14
 """The debit marks a payout, or the open payouts of a run, as sent."""

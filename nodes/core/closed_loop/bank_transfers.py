@@ -274,12 +274,10 @@ def bank_key_of(transfer: BankTransfer) -> str:
     return "" if (folded := _fold(transfer.bank_reference)) in _NO_BANK_REFERENCE else folded
 
 
-def pair_entries(
-    stated: Sequence[BankTransfer], recorded: Iterable[BankTransfer], *, is_loose: bool = False
-) -> list[BankTransfer]:
+def pair_entries(stated: Sequence[BankTransfer], recorded: Iterable[BankTransfer]) -> list[BankTransfer]:
     """Replace each of the ``stated`` entries that is known with its record. The new ones remain without IDs.
 
-    If ``is_loose``, and for the records of release 3.1, a missing reference equals any other.
+    For the records of release 3.1, a missing reference equals any other.
     """
     ranked = sorted(recorded, key=lambda it: (not it.is_counted, it.is_possible_duplicate, it.is_dismissed, it.id))
     if not ranked:
@@ -307,7 +305,7 @@ def pair_entries(
     guessed = pair_by(lambda transfer: transfer.is_reversal) + pair_by(lambda _: None)
     similar = defaultdict[object, list[BankTransfer]](list)
     for transfer in left.values():
-        if is_loose or transfer.text_digest:
+        if transfer.text_digest:
             similar[key_of(transfer)[:-1]].append(transfer)
     for index, transfer in enumerate(stated if similar else ()):
         others = [] if index in known else similar[key_of(transfer)[:-1]]

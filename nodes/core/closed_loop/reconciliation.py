@@ -141,7 +141,9 @@ def _classify_payout_entry(facts: EntryFacts) -> Signs:
     sign = 1 if EntryFacts.CREDIT in facts else -1
     if EntryFacts.BOOKED in facts:
         return {Line.REAL_ACCOUNT: sign, Line.PAYOUTS: sign}
-    return {Line.STARTING_SURPLUS: -sign, Line.PAYOUTS: sign} if EntryFacts.FORMER in facts else {}
+    if facts & (EntryFacts.FORMER | EntryFacts.EARLIER):
+        return {Line.STARTING_SURPLUS: -sign, Line.PAYOUTS: sign}
+    return {}
 
 
 def classify_funding(facts: FundingFacts, *, has_account: bool) -> Signs:

@@ -35,7 +35,8 @@ _PROGRESS_INTERVAL_S = 2.0
 @click.option(
     "--correct",
     metavar="AMOUNT",
-    help="Import a refused statement, and record this difference, which the refusal names. Requires --reason.",
+    help="Import a refused statement, and record this difference, which the refusal names. Its new credits are"
+    " listed for staff instead of being credited. Requires --reason.",
 )
 @click.option("--reason", help="The reason for the correction. It is recorded permanently.")
 @click.option(
@@ -150,14 +151,18 @@ def _refuse(refusal: "StatementRefusal", output: str, currency: str) -> NoReturn
 
 
 def _show_preview(preview: "PreviewStatementResponse", groups: "Transfers", currency: str) -> None:
-    from nodes.bank_statements.transfers import describe_early, describe_payout_faults
+    from nodes.bank_statements.transfers import describe_early, describe_payout_faults, describe_skipped
 
     if preview.starts_account:
-        click.echo("this import starts the account, so earlier days cannot be imported afterwards", err=True)
+        click.echo(
+            "this import starts the account, so top-ups of earlier days can only be listed afterwards", err=True
+        )
     click.echo(f"credited earlier: {_total(groups.credited, currency)}", err=True)
     click.echo(f"to credit: {_total(groups.due, currency)}", err=True)
     if faults := describe_payout_faults(transfer.state for transfer in groups.to_dismiss):
         click.echo(f"WARNING: {faults}", err=True)
+    if skipped := describe_skipped(preview.skipped_days):
+        click.echo(f"WARNING: {skipped}", err=True)
     if groups.early_minor:
         click.echo(describe_early(groups.early_minor, currency), err=True)
 

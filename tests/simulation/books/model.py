@@ -146,12 +146,6 @@ class Records:
         """Return the entries that an import of the file would add."""
         return self.count_since_start(file.entries) - self.counted
 
-    def find_lacking(self, file: File) -> set[Key]:
-        """Return the credits that a step back has kept without counting them, and that a file's days lack."""
-        lacking = count_keys(row.entry for row in self.rows.values()) - count_keys(file.entries)
-        kept = {row.entry.key for row in self.rows.values() if not row.is_counted}
-        return {key for key in kept & lacking.keys() if file.first_day <= key.day <= file.end.day}
-
     def _read_start(self, file: File) -> Counter[Key]:
         """Return the new entries as far as the balances show them, for a file that may span a start in mid-day.
 

@@ -290,7 +290,7 @@ class Play(History):
             return False
         self._note("correction" if is_corrected else "import", spans)
         assert False not in verdicts, "a statement that does not continue the account is accepted"
-        if is_filling := after.gaps[: len(before.gaps)] != before.gaps:
+        if after.gaps[: len(before.gaps)] != before.gaps:
             self._note("filled gap")
         self._name_entries(after, files, request, preview)
         if may_be_killed and self._random.random() < 0.3:
@@ -308,7 +308,7 @@ class Play(History):
                 self._model.records = before
                 self._check()
         else:
-            self._check_new_credits(before, after, files, is_corrected=is_corrected, is_filling=is_filling)
+            self._check_new_credits(before, after, is_corrected=is_corrected)
         return True
 
     def _name_entries(self, records: Records, files: list[File], request, preview) -> None:
@@ -320,30 +320,28 @@ class Play(History):
                 assert entry.counts, f"{entry} would be credited"
                 stated.account = transfer.entry.account
             if transfer.id and entry.counts:
-                row = records.rows.setdefault(transfer.id, Row(entry, is_counted=True))
+                row = records.rows.setdefault(transfer.id, Row(entry, is_counted=False))
                 checks.require_equal(row.entry.key, entry.key, "the entry of an ID")
-                row.is_counted = True
+        # Of several equal entries, the possible duplicates are those from before the start.
+        for transfer in sorted(
+            preview.transfers, key=lambda it: it.state == pb.BANK_TRANSFER_STATE_POSSIBLE_DUPLICATE
+        ):
+            if row := records.rows.get(transfer.id):
+                counted = count_keys(other.entry for other in records.rows.values() if other.is_counted)
+                row.is_counted |= counted[row.entry.key] < records.counted[row.entry.key]
 
-    def _check_new_credits(
-        self, before: Records, after: Records, files: list[File], *, is_corrected: bool, is_filling: bool
-    ) -> None:
+    def _check_new_credits(self, before: Records, after: Records, *, is_corrected: bool) -> None:
         """Require that an import has credited each new top-up, unless the balance does not vouch for it.
 
-        A file that fills a gap may leave a known day's credit to staff, for example if it lacks a forged entry.
-        Such a file, or a corrected one, may do the same with a credit that could be a known one with another date.
-        Any file must do so if the known one has survived a step back, and the file covers its day but lacks it.
+        An import may also leave a credit to staff if it could be a known one with another date.
         """
-        earlier = self._model.credited_ids()
         listed, recalled = checks.list_unmatched(self._cluster), {row.entry.recalls for row in after.rows.values()}
-        for entry_id in after.rows.keys() - before.rows.keys() - earlier:
+        for entry_id in after.rows.keys() - before.rows.keys() - self._model.credited_ids():
             key = after.rows[entry_id].entry.key
             if key.amount_minor > 0 and key.reference in MEMBERS:
-                is_known_day = before.end is not None and key.day <= before.end.day
-                file = next(file for file in files if count_keys(file.entries)[key] > before.counted[key])
-                may_be_kept = any(kept[1:] == key[1:] for kept in before.find_lacking(file))
-                must_wait = key in recalled or (is_corrected and is_known_day) or may_be_kept
-                has_twin = any(row.entry.key[1:] == key[1:] for row in before.rows.values())
-                if must_wait or not ((is_filling and is_known_day) or ((is_corrected or is_filling) and has_twin)):
+                must_wait = key in recalled or is_corrected or not after.rows[entry_id].is_counted
+                has_twin = any(it.entry.key[1:] == key[1:] and it.entry.key != key for it in after.rows.values())
+                if must_wait or not has_twin:
                     checks.require_equal(entry_id in listed, must_wait, f"whether {key} waits for staff")
 
     # -- staff's decisions ------------------------------------------------------

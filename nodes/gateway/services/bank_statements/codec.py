@@ -15,7 +15,8 @@ from interbank.v1 import bank_statement_pb2 as pb
 from nodes.core.closed_loop.bank_transfers import ENTRIES_MAX, BankTransfer, StatementEntry
 from nodes.core.closed_loop.payouts import find_payout_id
 from nodes.core.closed_loop.real_account import Correction, RealAccount
-from nodes.core.closed_loop.statements import CorrectionOrder, Part, Statement
+from nodes.core.closed_loop.statement_parts import Part, Statement
+from nodes.core.closed_loop.statement_refusals import CorrectionOrder
 from nodes.core.closed_loop.top_up import find_references
 from nodes.core.users.registry import RegistryChange
 from nodes.gateway.fields import check_field, parse_reason
@@ -26,6 +27,8 @@ _PARTS_PER_DAY_MAX = 100
 """Each part is compared with all recorded entries of its days."""
 _TOTAL_MAX = 2**60
 """The limit on all amounts of an upload together, which keeps every sum within 64 bits."""
+_SEQUENCE_NUMBER_MAX = 10**18 - 1
+_PART_DATES = "opening_date", "closing_date", "previous_closing_date", "from_date"
 _BANK_REFERENCE_MAX = 70
 _SHOWN_TEXT_MAX = 280
 _DATE_RULE = "must be a date written YYYY-MM-DD"
@@ -73,15 +76,18 @@ def parse_statement(message: pb.BankStatement, settings: RegistryChange | None, 
 
 
 def _parse_part(message: pb.StatementPart, entries: list[StatementEntry], currency: str, field: str) -> Part:
-    for name, day in ("opening_date", message.opening_date), ("closing_date", message.closing_date):
+    dates = {name: getattr(message, name) for name in _PART_DATES}
+    for name, day in dates.items():
         check_field(f"{field}.{name}", not day or _is_date(day), _DATE_RULE)
+    is_small = message.sequence_number <= _SEQUENCE_NUMBER_MAX
+    check_field(f"{field}.sequence_number", is_small, "must have at most 18 digits")
     opening_minor = message.opening_balance_minor if message.HasField("opening_balance_minor") else None
     closing_minor = message.closing_balance_minor if message.HasField("closing_balance_minor") else None
     has_balance = (opening_minor, closing_minor) != (None, None)
     check_field(f"{field}.currency", message.currency in EXPONENTS or not has_balance, "must be a currency")
     balances = (opening_minor, closing_minor) if message.currency == currency else (None, None)
     name = shorten(_one_line(message.name)) or "The statement"
-    part = Part(name, entries, *balances, message.opening_date, message.closing_date)
+    part = Part(name, entries, *balances, sequence_number=message.sequence_number, **dates)
     check_field(f"{field}.closing_date", bool(part.days[1]) or not has_balance, _DATE_RULE)
     return part
 
@@ -102,9 +108,8 @@ def _parse_entry(entry: pb.BankStatementEntry, field: str) -> StatementEntry:
     reference = references.pop() if len(references) == 1 else ""
     order = _one_line(entry.end_to_end_id), _one_line(entry.counterparty_iban), _one_line(entry.file_ids)
     payout_id = find_payout_id(order[0]) or find_payout_id(texts[0])
-    return StatementEntry(
-        entry.booking_date, *money, *flags, bank_reference, *texts, entry.is_return, reference, *order, payout_id
-    )
+    about = bank_reference, *texts, entry.is_return, reference, *order, payout_id
+    return StatementEntry(entry.booking_date, *money, *flags, *about, batch_number=entry.batch_number)
 
 
 def parse_correction(

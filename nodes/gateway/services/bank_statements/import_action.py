@@ -12,7 +12,13 @@ from interbank.money import format_money
 from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1 import proposal_pb2
 from interbank.v1.proposal_pb2 import ProposalStep
-from nodes.bank_statements.transfers import closing_part, count_and_total, describe_payout_faults, fingerprint
+from nodes.bank_statements.transfers import (
+    closing_part,
+    count_and_total,
+    describe_payout_faults,
+    describe_skipped,
+    fingerprint,
+)
 from nodes.core.closed_loop.bank_transfers import State
 from nodes.core.closed_loop.batches import describe_largest, limit
 from nodes.core.closed_loop.batches import shorten as list_some
@@ -96,6 +102,7 @@ def _describe(request: pb.ImportStatementRequest, found: Assessment, groups: _Gr
         *_describe_sums(found, groups),
         *_describe_account(request, found),
         *warn(_describe_missing(found, groups)),
+        *warn(describe_skipped(found.plan.skipped)),
     ]
     if not (found.has_news or request.HasField("earlier_cash_minor")):
         effect = "None, because every entry has already been imported."
@@ -164,14 +171,14 @@ def _describe_correction(request: pb.ImportStatementRequest, found: Assessment) 
     return (
         f"This statement was refused, and a correction of {amount} overrides that. The reason given is:"
         f" {order.reason}. {' '.join(limit([fault.message for fault in found.plan.faults]))} Accept only if the"
-        " real bank cannot supply a statement that fits."
+        " real bank cannot supply a statement that fits. The import lists its new credits, and credits nobody."
     )
 
 
 def _describe_account(request: pb.ImportStatementRequest, found: Assessment) -> list[Detail]:
     money, details = partial(format_money, currency=found.statement.currency), list[Detail]()
     if (account := found.plan.account) and not found.before:
-        start = f"{money(account.opening_minor)} on {account.first_date}. Earlier statements will change nothing."
+        start = f"{money(account.opening_minor)} on {account.first_date}. Earlier top-ups will only be listed."
         details.append(("The account starts with", start))
     for label, corrections in (
         ("Corrections that these entries replace", found.plan.replaced),

@@ -32,14 +32,9 @@ from nodes.core.closed_loop.bank_transfers import (
 )
 from nodes.core.closed_loop.batches import account_of
 from nodes.core.closed_loop.real_account import RealAccount, add_days
-from nodes.core.closed_loop.statements import (
-    DAYS_MOVED_MAX,
-    CorrectionOrder,
-    Plan,
-    Recorded,
-    Statement,
-    plan_import,
-)
+from nodes.core.closed_loop.statement_parts import Statement
+from nodes.core.closed_loop.statement_refusals import CorrectionOrder
+from nodes.core.closed_loop.statements import Plan, Recorded, plan_import
 from nodes.core.closed_loop.top_up import find_references, guess_references, reference_of
 from nodes.core.closed_loop.transfer_resolutions import (
     is_depositable,
@@ -71,11 +66,13 @@ MISSING_MAX = 1000
 """The most missing transfers that are described one by one."""
 _PAGE = 250
 _HOLDERS_PAGE = 1000
+_REFERENCES_PAGE = 20
 _REVERSAL_DAYS = 60
 """The most days between a credit and a reversal that is paired with it."""
 _RECALL_DAYS = 400
 """A payer's bank can ask for a SEPA transfer back for 13 months."""
 _RECALLED_MAX = 10
+_NEVER_CREDITED = State.DISMISSED, State.REPEATED, State.ALREADY_RECORDED
 _COMPARER = ThreadPoolExecutor(1)
 """A comparison can take quadratic time and cannot be cancelled, so only one at a time competes with payments."""
 
@@ -129,8 +126,8 @@ class Assessment(NamedTuple):
     """The account as it is recorded now."""
     plan: Plan
     items: list[Item]
-    paired: list[BankTransfer]
-    """The new records of the credits and reversals outside the statement that have just been paired."""
+    others: list[BankTransfer]
+    """The changed records outside the statement: the `Plan.regrouped` ones, and those that have been paired."""
     marks: Marks
     """The entries and the payouts that have just been matched."""
 
@@ -138,7 +135,7 @@ class Assessment(NamedTuple):
     def has_news(self) -> bool:
         """Whether an import would order a deposit, record an entry or a correction, or change the account."""
         return self.plan.account != self.before or any(
-            (self.plan.corrections, *self.marks, *map(_is_news, self.items))
+            (self.plan.corrections, self.plan.regrouped, *self.marks, *map(_is_news, self.items))
         )
 
 
@@ -162,13 +159,16 @@ async def assess(
     settings = await engine.read(lambda state: state.store.registry.newest_banks())
     statement = await asyncio.to_thread(parse_statement, message, settings, is_stored=is_stored)
     statement = await _restore_zeros(engine, statement)
-    recorded, stored = await _read_recorded(engine, statement, DAYS_MOVED_MAX if order else 0)
+    recorded, stored = await _read_recorded(engine, statement)
     today = (
         datetime.fromtimestamp(engine.clock.now_us() // 1_000_000, await engine.query(_read_time_zone))
         .date()
         .isoformat()
     )
     plan = await compare(plan_import, statement, recorded, today, order)
+    if earlier := await _read_earlier(engine, statement.iban, plan.doubted_references, stored.keys()):
+        recorded = recorded._replace(transfers=[*recorded.transfers, *earlier])
+        plan = await compare(plan_import, statement, recorded, today, order)
 
     entries = {
         it.id: entry
@@ -180,7 +180,7 @@ async def assess(
     # A recovery may have kept the deposit of one of several equal entries, and lost the records of all.
     new = [transfer for transfer in stated if transfer.id not in stored]
     new = doubt_equals(new, [transfer for transfer in new if transfer.row_id in outcomes])
-    transfers = stored | {transfer.id: transfer for transfer in (*stated, *new)}
+    transfers = stored | {transfer.id: transfer for transfer in (*plan.regrouped, *stated, *new)}
     uploaded = (transfers[key] for key in entries)
     undeposited = [it for it in uploaded if state_of(it, outcomes.get(it.row_id)) is not State.CREDITED]
     marks = await find_marks(engine, statement.bank, undeposited, entries)
@@ -195,7 +195,8 @@ async def assess(
         else:
             transfer, outcome = transfers[found.id], outcomes.get(found.row_id)
             items.append(Item(entry, transfer, state_of(transfer, outcome), outcome, stored.get(found.id)))
-    others = [transfer for transfer in paired.values() if transfer.id not in entries]
+    changed_ids = paired.keys() | {transfer.id for transfer in plan.regrouped}
+    others = [transfers[key] for key in sorted(changed_ids - entries.keys())]
     return Assessment(statement, recorded.account, plan, items, others, marks)
 
 
@@ -203,9 +204,7 @@ async def _read_time_zone(state: GatewayState) -> tzinfo:
     return state.coordinator.time_zone
 
 
-async def _read_recorded(
-    engine: PaymentEngine, statement: Statement, days_before: int
-) -> tuple[Recorded, dict[str, BankTransfer]]:
+async def _read_recorded(engine: PaymentEngine, statement: Statement) -> tuple[Recorded, dict[str, BankTransfer]]:
     """Return what the balance rule needs, and the stored entries by ID. Usually, few follow the statement."""
     iban, stored = statement.iban, {}
 
@@ -218,12 +217,24 @@ async def _read_recorded(
     recorded, may_lack_records = await engine.read(read)
     if first := min(filter(None, (part.days[0] for part in statement.parts)), default=""):
         has_reversals = any(entry.undoes_transfer for entry in statement.entries)
-        stored = await read_entries(
-            engine, iban, add_days(first, -(_REVERSAL_DAYS if has_reversals else days_before))
-        )
+        stored = await read_entries(engine, iban, add_days(first, -_REVERSAL_DAYS) if has_reversals else first)
     lost = await _find_lost_legacy(engine, statement, stored.keys()) if may_lack_records else []
     last_legacy_date = max([recorded.last_legacy_date, *(transfer.booking_date for transfer in lost)])
     return recorded._replace(transfers=[*stored.values(), *lost], last_legacy_date=last_legacy_date), stored
+
+
+async def _read_earlier(
+    engine: PaymentEngine, iban: str, references: Collection[str], known_ids: Collection[str]
+) -> list[BankTransfer]:
+    """Return an account's recorded entries with some members' references, apart from the ``known_ids``."""
+
+    async def read(page: list[str], state: ReadState) -> list[BankTransfer]:
+        return await state.store.tables.bank_transfers.with_references(page)
+
+    found = [
+        it for page in pages([*references], _REFERENCES_PAGE) for it in await engine.read(partial(read, page))
+    ]
+    return [transfer for transfer in found if transfer.iban == iban and transfer.id not in known_ids]
 
 
 async def _find_lost_legacy(
@@ -334,12 +345,13 @@ async def match_import(
     if refusal := assessment.plan.refusal:
         raise FailedPrecondition(refusal.message)
     for index, (item, entry) in enumerate(zip(assessment.items, request.statement.entries, strict=True)):
-        if entry.account and item.state is State.BEFORE_START:
+        is_early = item.state is State.POSSIBLE_DUPLICATE and item.transfer and not item.transfer.is_counted
+        if entry.account and is_early and not assessment.statement.is_legacy:
             raise FailedPrecondition(
                 "another import has started the account after these entries: preview them again"
             )
         # Staff may have assigned the other transfers to any account, and an import leaves them alone.
-        if entry.account and not (item.outcome or item.state in (State.DISMISSED, State.REPEATED)):
+        if entry.account and not (item.outcome or item.state in _NEVER_CREDITED):
             is_named = item.transfer is not None and entry.account == item.transfer.account
             check_field(
                 f"statement.entries[{index}].account", is_named, "must be the one that the reference names"

@@ -101,6 +101,9 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             missing=await encode_items(self._engine, missing),
             lacks_unexplained_entry=any(_is_unexplained(item, corrections) for item in missing),
             refusal=pb.StatementRefusal(**plan.refusal._asdict()) if plan.refusal else None,
+            skipped_days=[
+                pb.StatementGap(first_date=it.first_date, last_date=it.last_date) for it in plan.skipped
+            ],
             has_news=found.has_news,
             starts_account=bool(plan.account and not found.before),
         )
@@ -127,7 +130,7 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             accounts = [account] if account and account != found.before else []
             if accounts and not found.before:
                 await self._complete_legacy(iban)
-            items = await self._record(found.items, found.paired, accounts, found.plan.corrections, found.marks)
+            items = await self._record(found.items, found.others, accounts, found.plan.corrections, found.marks)
             try:
                 await self._deposit(
                     [(item.transfer, item.account) for item in due if item.transfer],

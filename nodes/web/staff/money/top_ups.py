@@ -50,6 +50,7 @@ WORDS = {
     "describe_state": bank_transfers.describe_state,
     "describe_early": bank_transfers.describe_early,
     "describe_payout_faults": bank_transfers.describe_payout_faults,
+    "describe_skipped": bank_transfers.describe_skipped,
     "count_and_total": bank_transfers.count_and_total,
     "dispositions": bank_transfers.DISPOSITIONS,
 }

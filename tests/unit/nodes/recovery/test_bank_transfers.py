@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from interbank.blocking import run_without_loop
 from nodes.core.closed_loop.bank_transfers import Disposition, State, StatementEntry, state_of
 from nodes.core.closed_loop.real_account import Correction
-from nodes.core.closed_loop.statements import Part, Recorded, Statement, plan_import
+from nodes.core.closed_loop.statement_parts import Part, Statement
+from nodes.core.closed_loop.statements import Recorded, plan_import
 from nodes.core.models import Kind
 from nodes.gateway.services.bulk_funding.attempts import Series, load_outcomes
 from nodes.storage.gateway_tables import save_bank_transfers

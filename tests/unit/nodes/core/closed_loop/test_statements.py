@@ -2,6 +2,7 @@
 
 import random
 from collections import Counter
+from itertools import permutations
 
 import pytest
 from msgspec.structs import replace
@@ -15,7 +16,9 @@ from nodes.core.closed_loop.bank_transfers import (
     number_entries,
     transfer_of,
 )
-from nodes.core.closed_loop.statements import CorrectionOrder, Part, Recorded, RefusalCode, Statement, plan_import
+from nodes.core.closed_loop.statement_parts import Part, Statement
+from nodes.core.closed_loop.statement_refusals import CorrectionOrder, RefusalCode
+from nodes.core.closed_loop.statements import Recorded, plan_import
 
 OWNER = "DE89370400440532013000", "UNI", "EUR"
 TODAY = "2027-01-20"
@@ -47,7 +50,7 @@ class Account:
         return plan_import(Statement(*OWNER, parts), recorded, TODAY, order)
 
     def upload(self, *parts, difference_minor=None):
-        """Return the refusal, or a letter for each entry: New, Known, Doubtful, or the initial of its state."""
+        """Return the refusal, or a letter for each entry: New, Known, Doubtful, Listed, or its state's initial."""
         plan = self.plan(*parts, difference_minor=difference_minor)
         if plan.refusal:
             return f"{plan.refusal.code.name} {plan.refusal.difference_minor}"
@@ -55,9 +58,11 @@ class Account:
         for found in plan.transfers:
             if isinstance(found, State):
                 letters += found.name[0]
-            else:
-                letters += "K" if found.id in self.rows else "D" if found.is_possible_duplicate else "N"
-                self.rows[found.id] = found
+                continue
+            marks = {"K": found.id in self.rows, "D": found.is_possible_duplicate, "L": found.is_listed, "N": True}
+            letters += next(letter for letter, applies in marks.items() if applies)
+            self.rows[found.id] = found
+        self.rows |= {row.id: row for row in plan.regrouped}
         self.account = plan.account
         self.corrections |= {correction.id: correction for correction in plan.corrections}
         if self.account:
@@ -90,16 +95,21 @@ CASES = {
     "an old file": ([part(0, A, B), part(50, A6), FIRST], "K"),
     "an old file with another entry": ([FIRST, part(20, A6), part(0, A, B)], "DOES_NOT_CONTINUE -30"),
     "a gap that adds up to zero": ([FIRST, part(20, A6), part(0, A, entry("ben"), FEE)], "KNN"),
-    "a file from before the start": ([part(20, A6), FIRST], "B"),
-    "a file across the start": ([part(20, A6), part(0, A, A6, B7)], "BKN"),
-    "the morning before a start in mid-day": ([part(20, B), part(0, A, B, A6)], "BKN"),
+    "a top-up that has moved together with a fee": (
+        [part(0, A, FEE), part(0, A6, entry("", -20, 6), B7, opening_date="2027-01-04")],
+        "DNN",
+    ),
+    "a file from before the start": ([part(20, A6), part(0, A, entry(""), FEE)], "DBB"),
+    "a recall from before the start": ([part(0, A6), part(0, A, entry("", -20, is_reversal=True))], "DN"),
+    "a file across the start": ([part(20, A6), part(0, A, A6, B7)], "DKN"),
+    "the morning before a start in mid-day": ([part(20, B), part(0, A, B, A6)], "DKN"),
     "a day that returns to the balance of its start": (
         [part(20, closing_date=A.booking_date), part(0, A, A, FEE)],
-        "BBB",
+        "DDB",
     ),
     "the same from that start": (
         [part(20, closing_date=A.booking_date), part(0, A, A, FEE), part(20, A, FEE)],
-        "NN",
+        "KN",
     ),
     "a pending and a foreign entry": (
         [part(0, replace(A, is_booked=False), replace(A, currency="USD"), A)],
@@ -144,24 +154,24 @@ def test_an_upload_lists_the_recorded_entries_of_its_days_that_it_lacks():
 
 
 CORRECTED = {
-    "a skipped day": (part(40, B7), 20, "N"),
-    "a known day": (part(25, B, B7), 5, "DN"),
-    "a moved date": (part(0, A6, B7, opening_date="2027-01-04"), -20, "DN"),
-    "a date that has moved out of the known days": (part(0, A6, B7), -20, "DN"),
-    "a skipped fee": (part(15, B7), -5, "N"),
+    "a skipped day": (part(40, B7), 20, "L"),
+    "a known day": (part(25, B, B7), 5, "LL"),
+    "a moved date": (part(0, A6, B7, opening_date="2027-01-04"), -20, "DL"),
+    "a date that has moved out of the known days": (part(0, A6, B7), -20, "DL"),
+    "a skipped fee": (part(15, B7), -5, "L"),
     "a skipped day before a top-up that may have moved": (part(50, entry("anna", day=7)), 30, "D"),
-    "a skipped day before a top-up of another amount": (part(50, entry("anna", 21, 7)), 30, "N"),
-    "a raised amount": (part(20, entry("ben", 250, 6), B7, closing_minor=75), -225, "DD"),
-    "a raised amount after a skipped day": (part(320, entry("ben", 250, 7), closing_minor=345), 75, "D"),
-    "a raised amount and no opening balance": (part(None, entry("ben", 250, 6), closing_minor=45), -225, "D"),
-    "a lost reference": (part(0, entry(""), B7), 0, "KN"),
-    "an edited closing balance": (part(20, B7, closing_minor=51), 1, "N"),
-    "no balances": (part(None, A, B, B7, closing_minor=None), 0, "KDN"),
+    "a skipped day before a top-up of another amount": (part(50, entry("anna", 21, 7)), 30, "L"),
+    "a raised amount": (part(20, entry("ben", 250, 6), B7, closing_minor=75), -225, "LL"),
+    "a raised amount after a skipped day": (part(320, entry("ben", 250, 7), closing_minor=345), 75, "L"),
+    "a raised amount and no opening balance": (part(None, entry("ben", 250, 6), closing_minor=45), -225, "L"),
+    "a lost reference": (part(0, entry(""), B7), -20, "LL"),
+    "an edited closing balance": (part(20, B7, closing_minor=51), 1, "L"),
+    "no balances": (part(None, A, B, B7, closing_minor=None), 0, "KLL"),
 }
 
 
 @pytest.mark.parametrize(("refused", "difference_minor", "expected"), CORRECTED.values(), ids=CORRECTED)
-def test_a_correction_needs_the_exact_difference_credits_no_known_day_and_counts_once(
+def test_a_correction_needs_the_exact_difference_credits_nobody_and_counts_once(
     refused, difference_minor, expected
 ):
     (account := Account()).upload(FIRST)
@@ -174,10 +184,25 @@ def test_a_correction_needs_the_exact_difference_credits_no_known_day_and_counts
     assert account.unfilled() == [difference_minor]
 
 
+@pytest.mark.parametrize("days", [1, 7, 10, 14])
+@pytest.mark.parametrize("fields", [{}, {"bank_reference": "another"}])
+def test_an_entry_is_not_credited_again_however_far_it_has_moved(days, fields):
+    account, moved = Account(), entry("anna", day=5 + days, **fields)
+    account.upload(part(0, replace(A, bank_reference="first")))
+    assert account.upload(part(0, moved), difference_minor=-20) in ("D", "L")
+    assert account.upload(part(0, moved, entry("ben", day=20), opening_date="2027-01-01")) == "KN"
+    assert [row.is_listed for row in account.rows.values()] == [False, True, False]
+
+
+def test_a_corrected_upload_does_not_even_credit_the_files_that_fit():
+    files = FIRST, part(50, B7), part(80, C8)
+    assert Account().upload(*files, difference_minor=30) == "LLL"
+
+
 def test_the_real_statement_repairs_an_edited_one_that_was_corrected():
     account, real = Account(), entry("ben", 25, 6)
     account.upload(FIRST, part(20, entry("ben", 250, 6), closing_minor=45), difference_minor=-225)
-    assert account.upload(part(20, real), difference_minor=-25) == "D"
+    assert account.upload(part(20, real), difference_minor=-25) == "L"
     assert (account.upload(part(0, A, real, B7)), account.account.balance_minor) == ("KKN", 75)
 
 
@@ -257,14 +282,14 @@ def test_a_gap_is_filled_rather_than_a_later_equal_correction_that_stands_for_no
     account.upload(part(50, C8), difference_minor=30)
     account.upload(part(95, entry("forger", -30, 9)))
     account.upload(part(95, last), difference_minor=30)
-    assert account.upload(part(20, B7, C8, last)) == "DKK"
+    assert account.upload(part(20, B7, C8, last)) == "NKK"
     assert [it.booking_date for it in account.corrections.values() if not it.is_filled] == [last.booking_date]
 
 
 def test_the_days_of_an_earlier_release_are_paired_or_left_to_staff():
     account = Account(entry("anna", day=4), A, entry("", 30))
     assert account.upload(part(20, A, A, B, C, A6)) == "KDKDN"
-    assert account.upload(part(0, entry("anna", day=4), entry("ben", day=3))) == "KB"
+    assert account.upload(part(0, entry("anna", day=4), entry("ben", day=3))) == "KD"
     assert account.upload(part(20, A, A, B, C, A6, B7)) == "KKKKKN"
 
 
@@ -273,7 +298,7 @@ def test_the_first_import_after_an_upgrade_skips_no_day_without_a_correction():
     assert (refusal.code, "2027-01-05" in refusal.message) == (RefusalCode.DOES_NOT_CONTINUE, True)
     assert Account(A).upload(part(20, A6)) == "DOES_NOT_CONTINUE 0"
     assert Account(A).upload(FIRST, part(20, A6)) == "KN"
-    assert Account(A).upload(part(40, B7), part(70, C8), difference_minor=0) == "NN"
+    assert Account(A).upload(part(40, B7), part(70, C8), difference_minor=0) == "LL"
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -299,6 +324,189 @@ def test_random_overlapping_downloads_record_each_entry_once(seed):
     recorded = Counter((row.booking_date, row.amount_minor, row.reference) for row in account.rows.values())
     assert recorded == Counter((it.booking_date, it.amount_minor, it.reference) for it in booked)
     assert not any(account.unfilled())
+
+
+@pytest.mark.parametrize("order", [*permutations(range(3))], ids=str)
+def test_daily_files_in_any_order_record_each_top_up_and_credit_only_those_since_the_start(order):
+    account, files = Account(), [FIRST, part(20, A6), part(40, B7)]
+    for number in order * 2:
+        account.upload(files[number])
+    rows = sorted(account.rows.values(), key=lambda row: row.booking_date)
+    expected = [(number >= order[0], number < order[0]) for number in range(3)]
+    assert [(row.is_counted, row.is_possible_duplicate) for row in rows] == expected
+    assert account.account.balance_minor == 70
+
+
+# -- skipped days ---------------------------------------------------------------
+
+
+def daily(day, number=0, *entries, opening_minor=0, **fields):
+    """Return the statement of one day, which is in January 2027 if it is a number. The 4th is a Monday."""
+    day = day if isinstance(day, str) else f"2027-01-{day:02}"
+    dates = {"opening_date": day, "closing_date": day}
+    return part(opening_minor, *entries, sequence_number=number, **dates | fields)
+
+
+REFUSED, PERHAPS = "refused", "perhaps"
+SKIPS = {
+    "the next day": ([daily(4, 70), daily(5, 71)], None),
+    "a weekend": ([daily(8, 70), daily(11, 71)], None),
+    "a weekend without numbers": ([daily(8), daily(11)], None),
+    "a weekend whose last day dates the balance": (
+        [daily(8), daily(11, previous_closing_date="2027-01-10")],
+        None,
+    ),
+    "days without entries": ([daily(4, 70), daily(14, 71, previous_closing_date="2027-01-13")], None),
+    "days without entries or numbers": ([daily(4), daily(14, opening_date="2027-01-04")], None),
+    "a period that begins without entries": (
+        [daily(4, 70), daily(7, 72, opening_date="2027-01-05", from_date="2027-01-05")],
+        None,
+    ),
+    "an overlap with any number": ([daily(4, 70), daily(7, 99, opening_date="2027-01-01")], None),
+    "a number that never changes": ([daily(8, 1), daily(11, 1)], None),
+    "a report before its day's statement": ([daily(4, 70), daily(5), daily(5, 71), daily(7, 72)], None),
+    "a report before the previous statement": ([daily(4, 70), daily(5), daily(6), daily(5, 71)], None),
+    "an old file in between": ([daily(4, 70), daily(5, 71), daily(4, 70), daily(7, 72)], None),
+    "a new year": ([daily("2025-12-31", 250), daily("2026-01-01", 1)], None),
+    "a new year's holiday": (
+        [daily("2025-12-31", 250), daily("2026-01-02", 1, previous_closing_date="2026-01-01")],
+        (PERHAPS, "2026-01-01", "2026-01-01"),
+    ),
+    "a new year without a restart": ([daily("2026-12-31", 250), daily(4, 251)], None),
+    "a weekday without numbers": ([daily(4), daily(6)], (PERHAPS, "2027-01-05", "2027-01-05")),
+    "a report in place of a statement": (
+        [daily(4, 70), daily(5), daily(6, 72)],
+        (PERHAPS, "2027-01-05", "2027-01-05"),
+    ),
+    "the numbers of the calendar's days": ([daily(8, 8), daily(11, 11)], (PERHAPS, "2027-01-09", "2027-01-10")),
+    "a counter for many accounts": ([daily(8, 70), daily(11, 900)], (PERHAPS, "2027-01-09", "2027-01-10")),
+    "a missing number": ([daily(4, 70), daily(6, 72)], (REFUSED, "2027-01-05", "2027-01-05")),
+    "a missing Saturday": ([daily(8, 70), daily(11, 72)], (REFUSED, "2027-01-09", "2027-01-10")),
+    "a missing first number": ([daily("2026-12-31", 250), daily(5, 2)], (REFUSED, "2027-01-01", "2027-01-04")),
+    "a missing previous statement": (
+        [daily(4), daily(7, previous_closing_date="2027-01-06")],
+        (REFUSED, "2027-01-05", "2027-01-06"),
+    ),
+}
+
+
+@pytest.mark.parametrize("is_one_upload", [False, True])
+@pytest.mark.parametrize(("parts", "expected"), SKIPS.values(), ids=SKIPS)
+def test_staff_are_told_which_days_are_skipped_and_only_a_certain_gap_is_refused(parts, expected, is_one_upload):
+    account = Account()
+    for earlier in () if is_one_upload else parts[:-1]:
+        assert account.upload(earlier) == ""
+    plan = account.plan(*(parts if is_one_upload else parts[-1:]))
+    verdict, *days = expected or (None,)
+    assert [[it.first_date, it.last_date] for it in plan.skipped] == ([days] if verdict == PERHAPS else [])
+    assert (plan.refusal and plan.refusal.code) == (RefusalCode.SKIPS_DAYS if verdict == REFUSED else None)
+    if plan.refusal:
+        assert all(day in plan.refusal.message for day in days)
+
+
+MONDAY = daily(4, 70, entry("anna", 12, 4))
+TUESDAY = daily(5, 71, entry("ben", 12), entry("", -12), opening_minor=12)
+WEDNESDAY = daily(6, 72, entry("carl", 45, 6), opening_minor=12)
+
+
+@pytest.mark.parametrize("is_corrected", [False, True])
+def test_the_member_of_a_skipped_day_whose_entries_cancel_is_credited_once_it_is_uploaded(is_corrected):
+    (account := Account()).upload(MONDAY)
+    assert account.upload(WEDNESDAY) == "SKIPS_DAYS 0"
+    if is_corrected:
+        assert account.upload(WEDNESDAY, difference_minor=0) == "L"
+    assert account.upload(TUESDAY, WEDNESDAY) == ("NNK" if is_corrected else "NNN")
+    assert account.upload(daily(8, 73, opening_minor=57)) == ""
+
+
+@pytest.mark.parametrize(
+    ("numbers", "bank_references", "expected"),
+    [
+        ((70, 72), ("", ""), "SKIPS_DAYS 0"),
+        ((0, 0), ("", ""), "D"),
+        ((0, 0), ("1", ""), "D"),
+        ((0, 0), ("1", "1"), "D"),
+        ((0, 0), ("1", "2"), "N"),
+        ((70, 71), ("", ""), "N"),
+    ],
+)
+def test_a_skipped_credit_does_not_hide_an_equal_one_that_has_moved(numbers, bank_references, expected):
+    first, second = (
+        entry("anna", 12, day, bank_reference=it) for day, it in zip((4, 6), bank_references, strict=True)
+    )
+    (account := Account()).upload(daily(4, numbers[0], first))
+    assert account.upload(daily(6, numbers[1], second, opening_minor=12)) == expected
+
+
+@pytest.mark.parametrize(
+    "moved", [part(50, entry("anna", 30, 7)), part(30, entry("carl", 30, 5))], ids=["forwards", "backwards"]
+)
+def test_a_moved_entry_that_fills_a_gap_in_place_of_an_equal_one_is_not_credited(moved):
+    account = Account()
+    account.upload(part(0, entry("anna", 30, 4)))
+    account.upload(part(60, entry("emil", 11, 8)), difference_minor=30)
+    account.upload(part(71, entry("carl", 30, 9)))
+    assert account.upload(replace(moved, opening_minor=30, closing_minor=60)) == "D"
+
+
+# -- batch bookings -------------------------------------------------------------
+
+
+def batch(*entries, number=1):
+    return [replace(it, batch_number=number) for it in entries]
+
+
+RUN, PAYOUTS = entry("", -140), batch(entry("", -40), entry("", -100))
+FORMS = {
+    "a payout run": ([RUN], PAYOUTS),
+    "a collective credit": ([entry("", 50)], batch(A, B)),
+    "equal parts": ([entry("", 40)], batch(A, A)),
+    "a credit less a charge": ([entry("", 10)], batch(B, FEE)),
+    "two equal sums": ([RUN, RUN], [*PAYOUTS, *batch(entry("", -70), entry("", -70), number=2)]),
+    "a fee that equals a part": ([entry("", -40), RUN], [*PAYOUTS, entry("", -40)]),
+    "a fee that equals the sum": ([RUN, RUN], [RUN, *PAYOUTS]),
+}
+
+
+@pytest.mark.parametrize("is_sum_first", [False, True])
+@pytest.mark.parametrize(("sums", "parts"), FORMS.values(), ids=FORMS)
+def test_a_sum_and_its_parts_are_one_entry(sums, parts, is_sum_first):
+    account, (first, second) = Account(), (sums, parts) if is_sum_first else (parts, sums)
+    account.upload(part(500, *first))
+    rows = dict(account.rows)
+    assert set(account.upload(part(500, *second))) <= {"A", "K"}
+    assert (account.rows, account.plan(part(500, *second)).missing) == (rows, [])
+    assert account.upload(part(500, *second, C, B7)).endswith("NN")
+    assert account.upload(part(500, *first, C, B7, C8)) == "K" * len(first) + "KKN"
+    assert len(Account().plan(part(500, *first), part(500, *second, C)).faults) == 0
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ([entry("carl", 50)], batch(A, B)),
+        (batch(A, B), [entry("carl", 50)]),
+        ([A, B], [entry("", 50)]),
+        ([entry("", 50)], [A, B]),
+        ([entry("", 50, 4)], batch(A, B)),
+    ],
+)
+def test_entries_that_merely_add_up_to_another_are_not_its_parts(first, second):
+    (account := Account()).upload(part(0, *first))
+    assert account.upload(part(0, *second)) == "DOES_NOT_CONTINUE -50"
+
+
+def test_the_parts_that_an_earlier_release_recorded_are_recognized_by_the_banks_reference():
+    (account := Account()).upload(
+        part(500, entry("", -40, bank_reference="7"), entry("", -100, bank_reference="7"))
+    )
+    assert account.upload(part(500, RUN, B)) == "AN"
+
+
+def test_a_sum_counts_the_parts_that_a_step_back_has_kept():
+    (account := Account()).upload(part(0, *batch(A, B)))
+    account.account, account.rows = None, {key: replace(it, is_counted=False) for key, it in account.rows.items()}
+    assert (account.upload(part(0, entry("", 50))), account.account.balance_minor) == ("A", 50)
 
 
 # -- identity -------------------------------------------------------------------
@@ -364,4 +572,4 @@ def test_the_rest_of_a_day_is_not_taken_for_known_entries_whose_references_have_
     account, rest = Account(), part(0, FEE, A)
     account.upload(part(0, FEE, entry("")))
     assert account.upload(rest) == "MAY_REPEAT_ENTRY -20"
-    assert account.upload(rest, difference_minor=-20) == "KD"
+    assert account.upload(rest, difference_minor=-20) == "KL"

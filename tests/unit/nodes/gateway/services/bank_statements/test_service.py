@@ -13,7 +13,7 @@ from interbank.v1.payment_pb2 import TRANSACTION_KIND_DEPOSIT, TRANSACTION_KIND_
 from nodes.bank_statements.transfers import fingerprint, group_transfers
 from nodes.common.tasks import cancel_all
 from nodes.core.closed_loop.bank_transfers import Disposition, State, StatementEntry, derive_legacy_records
-from nodes.core.closed_loop.statements import RefusalCode
+from nodes.core.closed_loop.statement_refusals import RefusalCode
 from nodes.core.closed_loop.top_up import find_references, reference_of
 from nodes.core.models import Reason, VoteKind
 from nodes.core.users.webhooks import Truncation
@@ -218,7 +218,9 @@ async def test_money_that_staff_sent_back_does_not_hold_the_next_transfer(office
     if is_dismissed:
         await office.resolve(declined, disposition=Disposition.SENT_BACK)
     sent_back = transfer(day=7, is_credit=False, is_return=True, **fields)
-    request = await office.request_for(statement_of(sent_back, transfer(day=7), opening_minor=20))
+    request = await office.request_for(
+        statement_of(sent_back, transfer(day=7), opening_minor=20, opening_date="2027-01-05")
+    )
     await office.call("ImportStatement", request)
     assert office.bank.gains() == [20, 0]
     listed = [State.REVERSAL] * bool(fields) if is_dismissed else [State.REVERSED]
@@ -279,7 +281,7 @@ async def test_the_real_statement_reveals_whom_a_forged_one_has_credited(office)
     _, details = await office.describe(request)
     assert any("bob@HDFC" in detail[1] for detail in details if isinstance(detail, WarningDetail))
     await office.call("ImportStatement", request)
-    assert [found.state for found in await office.unmatched()] == [State.POSSIBLE_DUPLICATE]
+    assert [found.state for found in await office.unmatched()] == [State.LISTED]
     assert office.bank.gains() == [0, 20]
 
 
@@ -453,19 +455,6 @@ async def test_the_approver_sees_what_remains_of_a_correction(office):
         await office.request_for(statement_of(transfer("bob", 77, 6), opening_minor=20))
     )
     assert any("2.23" in detail[1] for detail in details)
-
-
-async def test_a_correction_does_not_credit_a_transfer_again_whose_date_has_moved(office):
-    await office.upload(ALICE)
-    correction = {"difference_minor": -20, "reason": "why"}
-    request = await office.request_for(
-        statement_of(transfer(day=8), transfer("bob", 30, 8)), correction=correction
-    )
-    await office.call("ImportStatement", request)
-    assert ([found.state for found in await office.unmatched()], office.bank.gains()) == (
-        [State.POSSIBLE_DUPLICATE],
-        [20, 30],
-    )
 
 
 async def test_an_upload_with_very_many_statements_of_one_day_is_refused(office):

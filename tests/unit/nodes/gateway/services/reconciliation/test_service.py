@@ -595,6 +595,27 @@ async def test_a_payout_is_owed_until_it_is_sent_and_again_when_it_comes_back(of
     assert await office.warnings() == ["shortfall HDFC"]
 
 
+@ON_BOTH_DATABASES
+async def test_a_statement_from_before_the_start_sends_its_payouts_and_its_top_up_is_not_owed(office):
+    await (payouts := Payouts(office)).start()
+    await office.start_account(1943, first=1)
+    entries = (
+        payouts.entry(-100, 0),
+        payouts.entry(-300, 2),
+        payouts.entry(293, 2, is_return=True),
+        payouts.entry(50),
+    )
+    office.today = 1
+    assert await payouts.upload(*entries) == [
+        "PAYOUT_SENT",
+        "PAYOUT_SENT",
+        "PAYOUT_RETURNED",
+        "POSSIBLE_DUPLICATE",
+    ]
+    expected = {"MEMBERS": 1500, "PAYOUTS": 400, "REAL_ACCOUNT": 1943, "STARTING_SURPLUS": 50, "OTHER_DEBITS": -7}
+    assert await office.lines() == expected
+
+
 @pytest.mark.parametrize("keeps_marks", [False, True])
 async def test_an_upload_after_a_recovery_gives_the_same_marks(office, keeps_marks):
     await (payouts := Payouts(office)).start()

@@ -1,0 +1,150 @@
+"""A bank's files credit each top-up once, whatever their order, their gaps and their form are."""
+
+from itertools import permutations
+
+import pytest
+
+from interbank.v1 import bank_statement_pb2 as pb
+from nodes.bank_statements.upload import read_upload
+from nodes.core.closed_loop.bank_transfers import State
+from nodes.core.closed_loop.payouts import Payout, PayoutRun, PayoutState, end_to_end_id, new_payout_id, state_of
+from nodes.core.closed_loop.statement_refusals import RefusalCode
+from nodes.core.closed_loop.top_up import reference_of
+from nodes.gateway.services.proposals.action import WarningDetail
+from nodes.storage.gateway_tables import save_payouts
+from tests.support import camt
+from tests.support.every_kind import new_id
+from tests.support.gateway.office import office as office
+
+pytestmark = pytest.mark.slow
+
+ALICE, BOB = reference_of("alice@HDFC"), reference_of("bob@HDFC")
+MON, TUE, WED, TEN_DAYS_LATER = "2026-12-07", "2026-12-08", "2026-12-09", "2026-12-17"
+
+
+def read(*files):
+    statement = read_upload((f"{number}.xml", it.replace(b"EUR", b"INR")) for number, it in enumerate(files))
+    return {"iban": statement.iban, "entries": [*statement.entries], "parts": [*statement.parts]}
+
+
+async def preview(office, *files):
+    return await office.call("PreviewStatement", statement=read(*files))
+
+
+async def upload(office, *files, **fields):
+    response = await office.call("ImportStatement", await office.request_for(read(*files), **fields))
+    return [State(found.state) for found in response.transfers]
+
+
+def numbered(number, *entries, **balances):
+    return camt.file_of(*entries, **balances).replace(
+        b"<Acct>", f"{camt.tag('ElctrncSeqNb', number)}<Acct>".encode()
+    )
+
+
+@pytest.mark.parametrize("first", [None, MON], ids=["its new day", "both days"])
+async def test_a_corrected_import_credits_nobody_and_neither_does_a_later_upload(office, first):
+    await upload(office, camt.file_of(camt.booking(MON, "50", ALICE)))
+    entries = camt.booking(TEN_DAYS_LATER, "50", ALICE), camt.booking(TEN_DAYS_LATER, "7", BOB)
+    moved = camt.file_of(*entries, first=first)
+    correction = {"difference_minor": (await preview(office, moved)).refusal.difference_minor, "reason": "why"}
+    listed = [State.POSSIBLE_DUPLICATE, State.LISTED]
+    assert await upload(office, moved, correction=correction) == listed
+    assert await upload(office, moved) == listed
+    later = camt.file_of(*entries, camt.booking("2026-12-18", "3", BOB), first="2026-12-01")
+    assert (await upload(office, later), office.bank.gains()) == ([*listed, State.CREDITED], [5000, 300])
+    await office.resolve_several(
+        [it for it in await office.unmatched() if it.state == State.LISTED], is_credit=True
+    )
+    assert office.bank.gains() == [5000, 1000]
+
+
+async def test_a_skipped_day_whose_entries_cancel_is_named_and_then_credited(office):
+    await upload(office, numbered("70", camt.booking(MON, "50", ALICE)))
+    tuesday = numbered("71", camt.booking(TUE, "12", BOB), camt.booking(TUE, "-12", "fee"), opening="50")
+    wednesday = numbered("72", camt.booking(WED, "50", ALICE), opening="50")
+    refusal = (await preview(office, wednesday)).refusal
+    assert (refusal.code, TUE in refusal.message) == (RefusalCode.SKIPS_DAYS, True)
+    await upload(office, wednesday, tuesday)
+    assert (office.bank.gains(), await office.unmatched()) == ([10000, 1200], [])
+
+
+async def test_a_day_that_may_be_skipped_is_named_and_hides_no_moved_entry(office):
+    await upload(office, camt.file_of(camt.booking("2026-06-01", "12", ALICE), last=MON))
+    wednesday = camt.file_of(camt.booking(WED, "12", ALICE), camt.booking(WED, "5", BOB), opening="12")
+    found = await preview(office, wednesday)
+    assert [*found.skipped_days] == [pb.StatementGap(first_date=TUE, last_date=TUE)]
+    _, details = await office.describe(await office.request_for(read(wednesday)))
+    assert any(TUE in detail[1] for detail in details if isinstance(detail, WarningDetail))
+    assert await upload(office, wednesday) == [State.POSSIBLE_DUPLICATE, State.CREDITED]
+
+
+@pytest.mark.parametrize("order", [*permutations(range(3))], ids=str)
+async def test_daily_files_in_any_order_give_each_member_her_money_once(office, order):
+    days = (MON, "100", "0"), (TUE, "50", "100"), (WED, "20", "150")
+    files = [camt.file_of(camt.booking(day, amount, ALICE), opening=opening) for day, amount, opening in days]
+    for number in order * 2:
+        if not (await preview(office, files[number])).HasField("refusal"):
+            await upload(office, files[number])
+    early = await office.unmatched()
+    assert [(it.state, it.can_credit_with_others) for it in early] == [(State.POSSIBLE_DUPLICATE, False)] * order[
+        0
+    ]
+    for found in early:
+        await office.resolve(found, found.entry.account)
+    assert (await upload(office, *files), office.bank.gains()) == ([State.CREDITED] * 3, [17000, 0])
+
+
+async def test_a_top_up_that_was_recalled_before_the_start_is_shown_as_taken_back(office):
+    await upload(office, camt.file_of(last=WED))
+    await upload(
+        office, camt.file_of(camt.booking(TUE, "-50", ALICE, camt.tag("RtrInf/Rsn/Cd", "FOCR")), opening="50")
+    )
+    await upload(office, camt.file_of(camt.booking(MON, "50", ALICE)))
+    assert [found.state for found in await office.unmatched()] == [State.REVERSED]
+
+
+def batch(amount, direction, *parts):
+    details = "".join(camt.tag("TxDtls", content + camt.money(part)) for part, content in parts)
+    return camt.entry(camt.tag("NtryDtls", details), amount=amount, direction=direction, day=camt.tag("Dt", MON))
+
+
+@pytest.mark.parametrize("step", [1, -1], ids=["the sum first", "the parts first"])
+async def test_a_payout_run_is_sent_once_although_one_file_has_its_sum_and_another_its_parts(office, step):
+    run = PayoutRun(
+        "run",
+        "HDFC",
+        0,
+        "INR",
+        1,
+        "eve",
+        started_at_us=2,
+        sealed_at_us=3,
+        downloads="4 eve\n",
+        message_id="M" * 20,
+    )
+    payouts = [
+        Payout(new_payout_id(new_id()), "run", user, "HDFC", amount_minor, 1, withdrawal_id="some")
+        for user, amount_minor in (("alice", 4000), ("bob", 10000))
+    ]
+    await office.store(save_payouts(payouts, [run], []))
+    parts = [(f"{it.amount_minor // 100}", camt.tag("Refs/EndToEndId", end_to_end_id(it.id))) for it in payouts]
+    report = camt.file_of(camt.batch_debit(MON, "140", run.message_id), opening="500", name=camt.REPORT)
+    first, second = [report, camt.file_of(batch("140", "DBIT", *parts), opening="500")][::step]
+    assert {*await upload(office, first)} == {State.PAYOUT_SENT}
+    found = await preview(office, second)
+    assert (found.has_news, [*found.missing]) == (False, [])
+    assert {*await upload(office, second)} == {State.ALREADY_RECORDED}
+    stored = await office.gateway.engine.read(lambda state: state.store.tables.payouts.of_run("run"))
+    assert [state_of(payout) for payout in stored] == [PayoutState.SENT] * 2
+    assert (await office.unmatched(), await office.account()) == ([], (MON, 36000))
+
+
+@pytest.mark.parametrize(("step", "gains", "waiting"), [(1, [0, 0], [14000]), (-1, [4000, 10000], [])])
+async def test_a_collective_credit_is_either_listed_as_a_sum_or_credited_in_parts(office, step, gains, waiting):
+    parts = ("40", camt.tag("RmtInf/Ustrd", ALICE)), ("100", camt.tag("RmtInf/Ustrd", BOB))
+    report = camt.file_of(camt.booking(MON, "140", "2 transfers"), name=camt.REPORT)
+    for file in [report, camt.file_of(batch("140", "CRDT", *parts))][::step] * 2:
+        await upload(office, file)
+    assert (office.bank.gains(), [it.entry.amount_minor for it in await office.unmatched()]) == (gains, waiting)
+    assert await office.account() == (MON, 14000)
