@@ -11,6 +11,7 @@ from playwright.sync_api import expect
 
 from tests.support.browser import PHONE, Device, assert_accessible, button, look_at
 from tests.support.running_cluster import RunningCluster
+from tests.support.smtp import SmtpServer, link_in
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -20,7 +21,12 @@ HOLDER = "Zoë <b>Müller</b>"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with RunningCluster(tmp_path_factory.mktemp("payouts"), is_test=True, is_web=True, has_sbi=False) as cluster:
+    with (
+        SmtpServer(tmp_path_factory.mktemp("mail") / "smtp") as server,
+        RunningCluster(tmp_path_factory.mktemp("payouts"), is_test=True, is_web=True, has_sbi=False) as cluster,
+    ):
+        cluster.mail = server
+        server.configure(cluster.folder, language="de")
         config = cluster.folder / "cluster.yaml"
         settings = f"    iban: {OPERATORS}\n    account_holder: Union\n"
         config.write_text(re.sub(r"(?m)^  HDFC:\n", rf"\g<0>{settings}", config.read_text()))
@@ -94,6 +100,44 @@ def test_a_member_with_a_passkey_confirms_her_iban_with_it_and_follows_her_payou
     look_at(page, "payout-history")
     page.locator(".history .title a").first.click()
     expect(page.locator("#memo")).to_have_text("Auszahlung")
+
+
+def test_a_member_reads_one_date_for_her_hold_and_is_told_to_ask_again_after_a_new_link(cluster, open_page):
+    address, password = "nina@uni.example", "seven green lanterns"
+    cluster.run("user", "add", "nina", "--account=HDFC=5", f"--contact={address}", "--invite")
+    page = open_page(cluster, "", viewport=PHONE, locale="de-DE")
+
+    def set_password():
+        for name in "new_password", "repeated":
+            page.locator(f"[name={name}]").fill(password)
+        page.locator("[name=repeated]").press("Enter")
+        page.wait_for_url("**/account*")
+
+    page.goto(link_in(cluster.mail.wait_for(address)))
+    set_password()
+    page.goto("/account/payout")
+    ask(page, HERS, password)
+    [until] = re.findall(r"\d\d\.\d\d\.\d{4}, \d\d:\d\d", page.locator("#held").inner_text())
+    expect(page.locator("#request")).to_contain_text(until)
+    look_at(page, "payout-held")
+    page.goto("/account")
+    expect(page.locator(".open-request")).to_contain_text(until)
+    look_at(page, "payout-held-home")
+    staff = open_page(cluster, "dave", "/payouts/new?bank=HDFC", viewport=PHONE)
+    expect(staff.locator("#left-out")).to_contain_text(until[-5:])
+    look_at(staff, "payout-held-preview")
+
+    cluster.run("user", "invite", "nina")
+    page.goto(link_in(cluster.mail.wait_for(address, 2)))
+    expect(page.locator("#voids-request")).to_be_visible()
+    look_at(page, "payout-new-link")
+    set_password()
+    expect(page.locator(".voided-request")).to_be_visible()
+    look_at(page, "payout-voided-home")
+    page.locator(".voided-request a").click()
+    expect(page.locator("#voided")).to_be_visible()
+    look_at(page, "payout-voided")
+    assert "Auszahlung" in cluster.mail.wait_for(address, 3).get_content()
 
 
 def test_staff_enter_a_stalls_iban_which_the_stall_can_only_read(cluster, open_page):

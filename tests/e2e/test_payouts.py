@@ -24,7 +24,7 @@ from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.registry.apply import apply_declarations
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
-from tests.support.browser import assert_accessible, button
+from tests.support.browser import PHONE, assert_accessible, button, look_at
 from tests.support.pages import HOSTILE, Visitor, serve_console
 from tests.support.registry import cached_hash
 from tests.support.running_cluster import RunningCluster
@@ -297,6 +297,24 @@ def test_a_run_leads_to_its_proposal_and_leaves_out_a_stall_that_spends_its_taki
     assert paid(cluster, run) == {other: "20.00"}
     assert spender in cluster.eve.get(run).texts("#left-out")[0]
     assert paid(cluster, pay_out(cluster, window, spender)) == {spender: "9.00"}
+
+
+def test_a_run_whose_bank_hangs_is_abandoned_and_the_next_one_pays_its_stall(cluster, open_page):
+    stall, window = add_stall(cluster, "10"), close_window(cluster)
+    run = plan(cluster, window, stall).location
+    cluster.run("chaos", "pause", "HDFC", "--hold")
+    try:
+        assert cluster.dave.get(run).form("/start").submit().status == 503
+        page = open_page(cluster, "dave", run, viewport=PHONE)
+        look_at(page, "stalls-interrupted")
+        button(page, "Abandon the rest").click()
+        expect(page.locator("#left-out")).to_contain_text(stall)
+        look_at(page, "stalls-abandoned")
+        assert cluster.report("payout", "abandon", run.rpartition("/")[2])["run"]["state"] == "sealed"
+    finally:
+        cluster.run("chaos", "resume", "HDFC")
+    wait_until(lambda: offers(cluster, window).get(stall) == "₹10.00", "the bank has released the money")
+    assert paid(cluster, pay_out(cluster, window, stall)) == {stall: "10.00"}
 
 
 def test_staff_meet_no_protocol_and_no_command_and_can_pay_out_on_a_phone(cluster, open_page):
