@@ -1,5 +1,6 @@
 // Notices a connection that has fallen silent, as when a phone leaves a wireless network. Nothing resets such a
-// connection, so the browser would wait for ever. Every request that a page makes by itself goes through fetchLive.
+// connection, so the browser would wait for ever. Every request that a page makes by itself goes through fetchLive,
+// and outcome.js does the same for the forms that move money.
 // The web views of iOS 15 and Chrome 90 lack AbortSignal.timeout and AbortSignal.any.
 (() => {
   const ANSWER_MS = 15000;
@@ -8,14 +9,14 @@
   const CONNECTIONS_MAX = 6;
 
   // The browser's idle connections have probably died too, and each would swallow one retry or one form.
-  // It closes a connection whose request is aborted.
-  function closeDeadConnections() {
+  // It closes a connection whose request is aborted. Resolves to whether any connection has reached the server.
+  window.probeConnections = async () => {
     const probes = new AbortController();
     setTimeout(() => probes.abort(), PROBE_MS);
-    for (let count = 0; count < CONNECTIONS_MAX; count++) {
-      fetch("/livez", { method: "HEAD", cache: "no-store", signal: probes.signal }).catch(() => {});
-    }
-  }
+    const probe = () => fetch("/livez", { method: "HEAD", cache: "no-store", signal: probes.signal });
+    const results = await Promise.allSettled(Array.from({ length: CONNECTIONS_MAX }, probe));
+    return results.some(({ status }) => status === "fulfilled");
+  };
 
   // Like fetch, but fails if the response does not begin within answerMs, or if its body stalls.
   window.fetchLive = async (url, request = {}, answerMs = ANSWER_MS) => {
@@ -27,7 +28,7 @@
         const timer = setTimeout(() => {
           reject(new Error("the connection is silent"));
           controller.abort();
-          closeDeadConnections();
+          probeConnections();
         }, ms);
         pending.then(resolve, reject).finally(() => clearTimeout(timer));
       });

@@ -28,10 +28,19 @@ async function fetchPart(part, url, request) {
   throw new DOMException("", "AbortError");
 }
 
+// A form whose passkey has failed stays as it is.
+async function sendForm(form, url, request) {
+  const send = form.matches("[data-repeatable]") ? fetchOutcome : fetchWithPasskey;
+  return (await send(form, url, request)) ?? Promise.reject(new DOMException("", "AbortError"));
+}
+
 document.addEventListener("htmx:config:request", ({ detail: { ctx } }) => {
-  if (ctx.request.method !== "GET") return;
-  ctx.request.timeout = 0;
-  ctx.fetch = (url, request) => fetchPart(ctx.sourceElement, url, request);
+  const isPart = ctx.request.method === "GET";
+  if (isPart || ctx.sourceElement.matches("[data-repeatable]")) ctx.request.timeout = 0;
+  if (isPart) ctx.fetch = (url, request) => fetchPart(ctx.sourceElement, url, request);
+});
+document.addEventListener("htmx:before:request", ({ detail: { ctx } }) => {
+  if (ctx.request.method === "POST") ctx.fetch = (url, request) => sendForm(ctx.sourceElement, url, request);
 });
 document.addEventListener("htmx:sse:after:message", ({ target, detail: { connection, message } }) => {
   if (message.event === "logged-out") location.reload(); // which leads to the login, and back

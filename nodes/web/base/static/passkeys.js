@@ -49,11 +49,11 @@
   }
 
   // Like fetch. If the passkey fails, the form shows why and keeps its fields, and the result is null.
-  window.fetchWithPasskey = async (form, url, request) => {
+  window.fetchWithPasskey = async (form, url, request, send = fetch) => {
     document.querySelector(".passkey-problem")?.remove();
     let answer = {};
     for (let round = 1; ; round++) {
-      const response = await fetch(url, { ...request, headers: { ...request.headers, ...answer } });
+      const response = await send(url, { ...request, headers: { ...request.headers, ...answer } });
       if (response.headers.get("Content-Type") !== "application/problem+json") return response;
       const problem = await response.json();
       try {
@@ -67,12 +67,6 @@
       }
     }
   };
-
-  document.addEventListener("htmx:before:request", ({ detail: { ctx } }) => {
-    if (ctx.request.method !== "POST") return;
-    ctx.fetch = async (url, request) =>
-      (await fetchWithPasskey(ctx.sourceElement, url, request)) ?? Promise.reject(new DOMException("", "AbortError"));
-  });
 
   document.addEventListener("submit", async (event) => {
     const form = event.target;

@@ -185,9 +185,9 @@ async def _describe(seller: Seller, position: _Position, view: WatchTillResponse
     return context
 
 
-def _refuse(request: Request, text: str, status: int) -> Response:
-    """Respond with a message that leaves the screen as it is."""
-    response = page(request, "sale_problem.html.j2", status, text=text)
+def _refuse(request: Request, text: str, status: int, outcome: str = "") -> Response:
+    """Respond with a message that leaves the screen as it is. static/outcome.js reads ``outcome``."""
+    response = page(request, "sale_problem.html.j2", status, text=text, outcome=outcome)
     response.headers.update({"HX-Retarget": "#problem", "HX-Reswap": "innerHTML"})
     return response
 
@@ -234,13 +234,17 @@ async def _undo(request: Request, seller: Seller, request_id: str) -> Response:
     except ClientError as error:
         if (status := _status_of(error)) < 500:
             return _refuse(request, explain(error), status)
-        return _refuse(request, _("The undo was not confirmed. Try again: it refunds only once."), status)
+        text = _("The undo was not confirmed. Try again: it refunds only once.")
+        return _refuse(request, text, status, "unknown" if error.may_have_moved else "not-started")
     if undo.outcome != payment_pb2.OUTCOME_COMMITTED:
         reason = describe_decline(Reason(undo.reason).name.lower())
         if undo.reason == payment_pb2.DECLINE_REASON_INSUFFICIENT_FUNDS:
             reason = _("The stall’s account does not have enough money")
         return _refuse(request, _("Not undone: %(reason)s. The sale is still paid.") % {"reason": reason}, 402)
-    return await show(request, seller)
+    try:
+        return await show(request, seller)
+    except ClientError as error:  # An error page would pass for a failure of the undo.
+        return _refuse(request, explain(error), _status_of(error), "unknown")
 
 
 def add_routes(router: APIRouter, path: str, find_seller: Callable[..., Awaitable[Seller]]) -> None:

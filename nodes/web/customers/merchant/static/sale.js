@@ -51,7 +51,7 @@
     const undo = screen.querySelector(".undo");
     if (!undo) return;
     undoTimer = setTimeout(() => (undo.hidden = true), 1000 * undo.dataset.remainingS);
-    // After a lost response, only another try tells whether the money went back.
+    // After an error, only another try tells whether the money went back.
     undo.addEventListener("htmx:before:request", () => clearTimeout(undoTimer));
   }
 

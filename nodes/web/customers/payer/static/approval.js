@@ -75,19 +75,15 @@ async function show(response, ignored) {
 async function approve(form, label) {
   history.replaceState(null, "", main().dataset.url); // After a decline, a transfer has a new address.
   hasTried = true;
-  try {
-    const request = { method: "POST", body: new URLSearchParams(new FormData(form)) };
-    const response = await fetchWithPasskey(form, form.action, request);
-    if (!response) {
-      button().textContent = label;
-      isSent = false;
-      return arm();
-    }
-    await show(response, []);
-  } catch {
-    // The approval may have arrived, and the next page finds out.
+  const request = { method: "POST", body: new URLSearchParams(new FormData(form)) };
+  const response = await fetchOutcome(form, form.action, request);
+  if (!response) {
+    button().textContent = label;
+    isSent = false;
+    return arm();
   }
-  if (form.isConnected) main().dataset.state = "waiting";
+  await show(response, []);
+  if (form.isConnected) main().dataset.state = "waiting"; // The answer was not this page, and the next one finds out.
   longPoll?.abort();
 }
 
@@ -101,7 +97,7 @@ async function refresh() {
     if ((await status.text()) !== "closed" || isSent) return;
   } else if (state !== "waiting" && state !== "unavailable") return;
   await show(await fetchLive(url, {}, TIMEOUT_MS), [state, "unavailable"]);
-  if (hasTried) document.querySelector(".unanswered")?.removeAttribute("hidden");
+  if (hasTried && button() && !document.querySelector(".action .notice.red")) showUnanswered(button().form);
 }
 
 function poll(lastAt = performance.now()) {
@@ -133,15 +129,13 @@ document.addEventListener("click", (event) => {
 });
 document.addEventListener("submit", (event) => {
   if (!event.target.matches(".approval, .express")) return;
-  if (!button() || button().hasAttribute("aria-disabled")) return event.preventDefault();
+  event.preventDefault();
+  if (!button() || button().hasAttribute("aria-disabled")) return;
   isSent = true;
   disarm();
   const label = button().textContent;
   button().textContent = button().dataset.processing;
-  if (event.target.hasAttribute("data-fetch")) {
-    event.preventDefault();
-    approve(event.target, label);
-  }
+  approve(event.target, label);
 });
 start();
 poll();
