@@ -4,6 +4,7 @@ A request is open until one of three things happens:
 
     open -> paid        A payer approves it with a payment, an authorization or a mandate that refers to it.
     open -> cancelled   The merchant cancels it, or an operator does so by securing the merchant's account.
+                        A till's request is also cancelled when the till ends.
     open -> expired     The gateway expires it. From the deadline on, no approval or cancellation can start.
 
 A request is stored as a decision in which no bank takes part. Its approval, cancellation and expiry are follow-ons
@@ -85,6 +86,13 @@ def request_paid_by(approval: Transaction, secret: bytes) -> Transaction:
         request_terms=RequestTerms(secret, is_manual_capture=approval.kind is Kind.AUTHORIZATION),
         till_id=approval.till_id,
     )
+
+
+def is_sale_code(request: Transaction) -> bool:
+    """Return whether a request is a bare amount, as on a stall's screen, and so does not say what it is for."""
+    is_payment = _approval_kind(request) is Kind.PAYMENT and not request.mandate_terms
+    leads_to_shop = request.request_terms and request.request_terms.return_url
+    return is_payment and not (request.memo or request.end_to_end_id or leads_to_shop)
 
 
 def is_last_sale(payment: Transaction, till_id: str, later: Iterable[Transaction]) -> bool:

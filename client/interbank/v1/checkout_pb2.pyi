@@ -1120,6 +1120,8 @@ class ApproveRequest(google.protobuf.message.Message):
     PASSWORD_FIELD_NUMBER: builtins.int
     KNOWN_PERIODS_FIELD_NUMBER: builtins.int
     TRANSFER_FIELD_NUMBER: builtins.int
+    WARNS_OF_DUPLICATE_FIELD_NUMBER: builtins.int
+    DUPLICATE_ID_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key of the approval: a UUID in lower case with hyphens. Required. Generate and store it before
     the first attempt, and send the same value with every retry.
@@ -1151,6 +1153,12 @@ class ApproveRequest(google.protobuf.message.Message):
 
     A retry of an approval that the gateway has already received does not require fresh authentication.
     """
+    warns_of_duplicate: builtins.bool
+    """Asks for `ApproveResponse.duplicate` if the request is a bare amount, as the code of a till is: a payment
+    without a description, an `end_to_end_id`, a `return_url` or a mandate.
+    """
+    duplicate_id: builtins.str
+    """The `payment_id` of the `ApproveResponse.duplicate` of which the payer has been warned, if any."""
     @property
     def known_periods(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___Period.ValueType]:
         """The mandate periods that the calling program can display to the payer, in addition to `PERIOD_DAY`,
@@ -1175,9 +1183,11 @@ class ApproveRequest(google.protobuf.message.Message):
         password: builtins.str = ...,
         known_periods: collections.abc.Iterable[Global___Period.ValueType] | None = ...,
         transfer: Global___DirectTransfer | None = ...,
+        warns_of_duplicate: builtins.bool = ...,
+        duplicate_id: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["transfer", b"transfer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["grants_mandate", b"grants_mandate", "idempotency_key", b"idempotency_key", "known_periods", b"known_periods", "link", b"link", "password", b"password", "payer_account", b"payer_account", "payment_id", b"payment_id", "transfer", b"transfer"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["duplicate_id", b"duplicate_id", "grants_mandate", b"grants_mandate", "idempotency_key", b"idempotency_key", "known_periods", b"known_periods", "link", b"link", "password", b"password", "payer_account", b"payer_account", "payment_id", b"payment_id", "transfer", b"transfer", "warns_of_duplicate", b"warns_of_duplicate"]) -> None: ...
 
 Global___ApproveRequest: typing_extensions.TypeAlias = ApproveRequest
 
@@ -1205,9 +1215,10 @@ class ApproveResponse(google.protobuf.message.Message):
 
     @property
     def duplicate(self) -> interbank.v1.payment_pb2.Payment:
-        """For a transfer, the caller's payment of the same amount to the same payee that is in flight, or was committed
-        in the last ten minutes. If it is set, nothing was sent and `payment` is not set. To pay again, repeat the
-        call with its `payment_id` in `DirectTransfer.duplicate_id`.
+        """For a transfer, or with `warns_of_duplicate`, the caller's payment of the same amount to the same payee that
+        is in flight, or was committed in the last ten minutes and not fully refunded. If it is set, nothing was sent
+        and `payment` is not set. To pay again, repeat the call with its `payment_id` in the `duplicate_id` of the
+        transfer or of the request.
         """
 
     @property

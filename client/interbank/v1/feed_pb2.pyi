@@ -706,6 +706,7 @@ class WatchTillResponse(google.protobuf.message.Message):
     PAYER_NAMES_FIELD_NUMBER: builtins.int
     OWN_TRANSACTION_IDS_FIELD_NUMBER: builtins.int
     IS_SALE_DECLINED_FIELD_NUMBER: builtins.int
+    BLOCKED_BANKS_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name that the owner gave the till."""
     merchant_name: builtins.str
@@ -753,6 +754,10 @@ class WatchTillResponse(google.protobuf.message.Message):
     def own_transaction_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The transaction IDs of those `payments` that paid a request of this till."""
 
+    @property
+    def blocked_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """Those of `banks` at which the merchant's account cannot receive money, because it is frozen or closed."""
+
     def __init__(
         self,
         *,
@@ -767,8 +772,9 @@ class WatchTillResponse(google.protobuf.message.Message):
         payer_names: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         own_transaction_ids: collections.abc.Iterable[builtins.str] | None = ...,
         is_sale_declined: builtins.bool = ...,
+        blocked_banks: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["sale", b"sale", "shift", b"shift", "shift_started_at", b"shift_started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["banks", b"banks", "is_sale_declined", b"is_sale_declined", "merchant_name", b"merchant_name", "name", b"name", "own_transaction_ids", b"own_transaction_ids", "payer_names", b"payer_names", "payments", b"payments", "sale", b"sale", "shift", b"shift", "shift_started_at", b"shift_started_at", "unavailable_banks", b"unavailable_banks"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["banks", b"banks", "blocked_banks", b"blocked_banks", "is_sale_declined", b"is_sale_declined", "merchant_name", b"merchant_name", "name", b"name", "own_transaction_ids", b"own_transaction_ids", "payer_names", b"payer_names", "payments", b"payments", "sale", b"sale", "shift", b"shift", "shift_started_at", b"shift_started_at", "unavailable_banks", b"unavailable_banks"]) -> None: ...
 
 Global___WatchTillResponse: typing_extensions.TypeAlias = WatchTillResponse

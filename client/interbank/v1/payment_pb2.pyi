@@ -1161,6 +1161,8 @@ class RefundRequest(google.protobuf.message.Message):
     IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
     REQUEST_ID_FIELD_NUMBER: builtins.int
     ORIGINAL_IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
+    WARNS_OF_DUPLICATE_FIELD_NUMBER: builtins.int
+    DUPLICATE_ID_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """The idempotency key of the refund itself, not of the original payment: a UUID in lower case with hyphens.
     Required. Generate and store it before the first attempt, and send the same value with every retry.
@@ -1202,6 +1204,10 @@ class RefundRequest(google.protobuf.message.Message):
     """The idempotency key with which the caller created the capture, charge or payment request to refund, as an
     alternative to `original_id`. The key is looked up only among the transactions that the caller ordered.
     """
+    warns_of_duplicate: builtins.bool
+    """Asks for `RefundResponse.duplicate`. Set it if a person enters the refund, and may not know of an earlier one."""
+    duplicate_id: builtins.str
+    """The `payment_id` of the `RefundResponse.duplicate` of which that person has been warned, if any."""
     @property
     def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
         """Optional key-value pairs for the caller's own use, which the other party never sees. There can be at most 20
@@ -1222,9 +1228,11 @@ class RefundRequest(google.protobuf.message.Message):
         idempotency_key: builtins.str = ...,
         request_id: builtins.str = ...,
         original_idempotency_key: builtins.str = ...,
+        warns_of_duplicate: builtins.bool = ...,
+        duplicate_id: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_idempotency_key", b"original_idempotency_key", "original_payer", b"original_payer", "payment_id", b"payment_id", "request_id", b"request_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "duplicate_id", b"duplicate_id", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_idempotency_key", b"original_idempotency_key", "original_payer", b"original_payer", "payment_id", b"payment_id", "request_id", b"request_id", "warns_of_duplicate", b"warns_of_duplicate"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_amount_minor", b"_amount_minor"]) -> typing.Literal["amount_minor"] | None: ...
 
 Global___RefundRequest: typing_extensions.TypeAlias = RefundRequest
@@ -1237,6 +1245,7 @@ class RefundResponse(google.protobuf.message.Message):
 
     PAYMENT_FIELD_NUMBER: builtins.int
     REPLAYED_FIELD_NUMBER: builtins.int
+    DUPLICATE_FIELD_NUMBER: builtins.int
     replayed: builtins.bool
     """True if an earlier attempt with the same `payment_id` had already recorded this outcome, so this call changed
     nothing. Do not use this flag to count transactions: if two attempts wait for the outcome at the same time, it
@@ -1248,14 +1257,22 @@ class RefundResponse(google.protobuf.message.Message):
         response was sent.
         """
 
+    @property
+    def duplicate(self) -> Global___Payment:
+        """With `warns_of_duplicate`, the caller's refund of the same amount to the same account that is in flight, or
+        was committed in the last ten minutes. If it is set, nothing was sent and `payment` is not set. To refund
+        again, repeat the call with its `payment_id` in `duplicate_id`.
+        """
+
     def __init__(
         self,
         *,
         payment: Global___Payment | None = ...,
         replayed: builtins.bool = ...,
+        duplicate: Global___Payment | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["payment", b"payment", "replayed", b"replayed"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["duplicate", b"duplicate", "payment", b"payment"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["duplicate", b"duplicate", "payment", b"payment", "replayed", b"replayed"]) -> None: ...
 
 Global___RefundResponse: typing_extensions.TypeAlias = RefundResponse
 

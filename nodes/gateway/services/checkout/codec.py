@@ -138,7 +138,7 @@ def is_registered(return_url: str, merchant: Merchant) -> bool:
 def checkout_to_proto(
     request: Transaction, status: pb.PaymentRequestStatus.ValueType, merchant: Merchant, base_url: str
 ) -> pb.Checkout:
-    """Encode the details of a payment request that are visible to anyone who has its link."""
+    """Encode the details of a payment request for a payer. The caller decides who may see ``return_url``."""
     assert request.request_terms is not None
     request_id, return_url = format_payment_id(request.payment_id), request.request_terms.return_url
     address, hash_sign, fragment = return_url.partition("#")
@@ -154,7 +154,7 @@ def checkout_to_proto(
         is_manual_capture=request.request_terms.is_manual_capture,
         mandate=mandate_terms_to_proto(request.mandate_terms),
         expires_at=timestamp_to_proto(request.expires_at_us),
-        return_url=returning if is_registered(return_url, merchant) else "",
+        return_url=returning if return_url else "",
         url=format_link(request, base_url),
     )
 

@@ -29,6 +29,7 @@ from nodes.core.payment_requests import (
     approval_of,
     cancellation_of,
     is_approval_of,
+    is_sale_code,
     request_expiry_of,
     request_paid_by,
 )
@@ -47,6 +48,7 @@ from nodes.gateway.services.checkout import codec
 from nodes.gateway.services.checkout.mandates import describe_mandates, find_grant, list_mandates
 from nodes.gateway.services.checkout.transfers import Transfers
 from nodes.gateway.services.payments.codec import payment_id_from_request, payment_to_proto
+from nodes.gateway.services.payments.duplicates import Duplicates
 from nodes.gateway.services.payments.history import read_page, remember_filter, resume_filter, searching
 from nodes.gateway.services.payments.lookup import find_earlier, not_found, parse_request_id
 from nodes.gateway.services.payments.request_codec import (
@@ -58,6 +60,7 @@ from nodes.gateway.services.payments.request_codec import (
 )
 from nodes.gateway.services.payments.submitter import Submitter, annotated
 from nodes.gateway.services.payments.views import describe_payment, describe_requests, find_endings
+from nodes.gateway.services.tills.codes import cancel_codes, has_lost_till
 from nodes.gateway.services.tills.undo import find_undo
 from nodes.rpc.context import Context, current_caller, current_principal, peer_host
 from nodes.rpc.errors import RETRY_AFTER_S, NotFound, PermissionDenied, RpcError, Unavailable, invalid_fields
@@ -94,7 +97,8 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         self._access = access
         self._time_zone = str(time_zone)
         self._base_url = base_url
-        self._transfers = Transfers(engine, submitter, access)
+        self._duplicates = Duplicates(engine)
+        self._transfers = Transfers(engine, submitter, access, self._duplicates)
 
     # -- a merchant's requests --------------------------------------------------
 
@@ -137,8 +141,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         if user.account_at(request.payee_bank) is None:
             raise invalid_fields(("payee_account", f"{user.name} has no account at {request.payee_bank}"))
         url = request.request_terms.return_url
-        is_exempt = self._access.registry.is_sandbox and url.startswith("http://")
-        if url and not (is_exempt or codec.is_registered(url, merchant)):
+        if url and not self._may_return_to(url, merchant):
             origins = ", ".join(merchant.origins) or "none is registered"
             raise invalid_fields(
                 (
@@ -335,9 +338,12 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
             raise unknown_link()
         if status == _OPEN and clock.now_us() >= request.expires_at_us:
             status = pb.PAYMENT_REQUEST_STATUS_EXPIRED
+        if status == _OPEN and has_lost_till(request, payee, clock.now_us()):
+            status = pb.PAYMENT_REQUEST_STATUS_CANCELLED
         assert request.request_terms is not None
+        merchant = merchant or Merchant(request.payee)
         view = pb.GetOwnCheckoutResponse(
-            checkout=codec.checkout_to_proto(request, status, merchant or Merchant(request.payee), self._base_url),
+            checkout=codec.checkout_to_proto(request, status, merchant, self._base_url),
             is_for_another_payer=request.request_terms.payer not in ("", user),
         )
         for record in [ending] if ending else state.coordinator.in_flight.values() if user else ():
@@ -346,7 +352,8 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
                 break
         # A link outlives its request in mailboxes and browser histories, and the return URL may lead to the goods.
         may_pay = status == _OPEN and not view.is_for_another_payer
-        if not (may_pay or view.HasField("payment")):
+        may_return = may_pay or view.HasField("payment")
+        if not (may_return and self._may_return_to(request.request_terms.return_url, merchant)):
             view.checkout.ClearField("return_url")
         return view
 
@@ -391,12 +398,32 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
             await self._access.step_up.authenticate_afresh(
                 caller, request, request.password, peer_host(context), link
             )
-        self._access.authenticator.require_current(caller)
+        if asked.till_id and not is_repeat:
+            await self._cancel_if_till_is_lost(asked)
         now_us = clock.now_us()
         approval = annotated(approval_of(asked, payment_id, account, now_us), {}, request.idempotency_key)
-        purchase = b"" if asked.mandate_terms else digest_purchase(request)
-        answer = await self._submitter.submit(approval, now_us, purchase)
-        return pb.ApproveResponse(payment=payment_to_proto(answer.decision, user), replayed=answer.replayed)
+        if not (request.warns_of_duplicate and is_sale_code(asked)):
+            return await self._submit_approval(request, approval, now_us)
+        async with self._duplicates.lock(approval):
+            if duplicate := await self._duplicates.find(approval, request.duplicate_id):
+                return pb.ApproveResponse(duplicate=duplicate)
+            return await self._submit_approval(request, approval, clock.now_us())
+
+    async def _submit_approval(
+        self, request: pb.ApproveRequest, approval: Transaction, accepted_at_us: int
+    ) -> pb.ApproveResponse:
+        self._access.authenticator.require_current(current_caller())
+        purchase = b"" if approval.mandate_terms else digest_purchase(request)
+        answer = await self._submitter.submit(approval, accepted_at_us, purchase)
+        payment = payment_to_proto(answer.decision, approval.payer)
+        return pb.ApproveResponse(payment=payment, replayed=answer.replayed)
+
+    async def _cancel_if_till_is_lost(self, code: Transaction) -> None:
+        """Cancel a code whose cancellation is still to come, so that the coordinator declines its approval."""
+        owner = await self._engine.query(partial(self._access.registry.load_enabled, code.payee))
+        if has_lost_till(code, owner, clock.now_us()):
+            self._require_current_database()
+            await cancel_codes(self._engine, [code])
 
     async def _find_approved(
         self, key: IdempotencyKey, link: _Link, state: GatewayState
@@ -480,6 +507,10 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
                 reason="NOT_A_MERCHANT",
             )
         return user, user.merchant
+
+    def _may_return_to(self, url: str, merchant: Merchant) -> bool:
+        is_exempt = self._access.registry.is_sandbox and url.startswith("http://")
+        return is_exempt or codec.is_registered(url, merchant)
 
     def _require_current_database(self) -> None:
         """Raise `Unavailable` if the gateway's database is known to be stale.

@@ -3,15 +3,11 @@
 Nothing is stored until the payer approves, and the result is an ordinary payment.
 """
 
-import asyncio
 from contextlib import suppress
 from functools import partial
-from weakref import WeakValueDictionary
 
 from interbank.names import split_account
 from interbank.v1 import checkout_pb2 as pb
-from interbank.v1 import payment_pb2
-from nodes.common.clock import clock
 from nodes.core.models import Kind, Transaction
 from nodes.core.validation import ValidationError, parse_payment
 from nodes.gateway.access import Access
@@ -19,29 +15,25 @@ from nodes.gateway.auth.passkeys import digest_purchase
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.payments.codec import payment_id_from_request, payment_to_proto
-from nodes.gateway.services.payments.history import list_payments
+from nodes.gateway.services.payments.duplicates import Duplicates
 from nodes.gateway.services.payments.lookup import not_found
 from nodes.gateway.services.payments.request_codec import unknown_link
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.payments.views import describe_payment
 from nodes.rpc.context import Principal, current_caller, current_principal
 from nodes.rpc.errors import PermissionDenied, ResourceExhausted, invalid_fields
-from nodes.wire.codec import timestamp_to_proto
-
-_DUPLICATE_WINDOW_US = 600_000_000
-"""For this long after a payment, its payer is warned before the same amount goes to the same payee."""
-_DUPLICATE_CANDIDATES_MAX = 500
 
 
 class Transfers:
     """Describes and pays transfers for the current caller. Every method raises `RpcError`."""
 
-    def __init__(self, engine: PaymentEngine, submitter: Submitter, access: Access) -> None:
+    def __init__(
+        self, engine: PaymentEngine, submitter: Submitter, access: Access, duplicates: Duplicates
+    ) -> None:
         self._engine = engine
         self._submitter = submitter
         self._access = access
-        self._locks = WeakValueDictionary[tuple[str, str], asyncio.Lock]()
-        """By payer and payee. The check for a duplicate must see the transfer that was approved before it."""
+        self._duplicates = duplicates
 
     async def describe(self, transfer: pb.DirectTransfer) -> pb.Checkout:
         """Return what anybody may know. A person's account looks the same as one that does not exist."""
@@ -63,13 +55,11 @@ class Transfers:
             raise invalid_fields(*error.violations) from error
         if payment.payer != user:
             raise PermissionDenied(f"{user} may not pay from {request.payer_account}")
-        async with self._locks.setdefault((user, payment.payee), asyncio.Lock()):
+        async with self._duplicates.lock(payment):
             # A decline reveals whether the account exists, so a payment must not evade the limit on lookups.
             view = await self.describe_own(transfer)
-            if not view.HasField("payment"):
-                duplicate = await self._find_duplicate(payment)
-                if duplicate and duplicate.payment_id != transfer.duplicate_id:
-                    return pb.ApproveResponse(duplicate=duplicate)
+            if duplicate := await self._duplicates.find(payment, transfer.duplicate_id):
+                return pb.ApproveResponse(duplicate=duplicate)
             self._access.authenticator.require_current(current_caller())
             answer = await self._submitter.submit(payment, purchase=digest_purchase(request))
         return pb.ApproveResponse(
@@ -105,36 +95,6 @@ class Transfers:
         with suppress(ResourceExhausted):  # The payer must learn the outcome even without the name.
             view.payee.CopyFrom(await look_up())
         return view
-
-    async def _find_duplicate(self, payment: Transaction) -> payment_pb2.Payment | None:
-        """Return a recent payment with the same amount and payee, whose receipt the payer may have missed."""
-        payer, payee = payment.payer, (payment.payee, payment.payee_bank)
-
-        async def find_in_flight(state: GatewayState) -> payment_pb2.Payment | None:
-            for record in state.coordinator.in_flight.values():
-                other = record.transaction
-                if other.payer == payer and other.amount_minor == payment.amount_minor and _pays(other, payee):
-                    return await describe_payment(state.store, record, payer)
-            return None
-
-        if pending := await self._engine.query(find_in_flight):  # Its call may have timed out and freed the lock.
-            return pending
-        # Without the other conditions, anybody could push the payment off the page with declined payments.
-        where = payment_pb2.PaymentFilter(
-            decided_from=timestamp_to_proto(clock.now_us() - _DUPLICATE_WINDOW_US),
-            counterparty="@".join(payee),
-            kinds=[payment_pb2.TRANSACTION_KIND_PAYMENT],
-            outcome=payment_pb2.OUTCOME_COMMITTED,
-        )
-        query = payment_pb2.ListPaymentsRequest(filter=where, page_size=_DUPLICATE_CANDIDATES_MAX)
-        for recent in (await list_payments(self._engine, query, payer)).payments:
-            is_own = recent.payer_account.startswith(f"{payer}@")
-            if is_own and (recent.payee_account, recent.amount_minor) == (
-                where.counterparty,
-                payment.amount_minor,
-            ):
-                return recent
-        return None
 
 
 def _payee_of(transfer: pb.DirectTransfer) -> tuple[str, str]:

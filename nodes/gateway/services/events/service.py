@@ -65,8 +65,8 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
         self._time_zone = time_zone
         self._registry = registry
         self._sales = DailySales(engine, time_zone)
-        self._declined = LRUCache[IdempotencyKey, bool](_DECLINED_REQUESTS_MAX)
-        """The requests whose approval was declined lately. The database indexes a decline only for its payer."""
+        self._declined = LRUCache[IdempotencyKey, Decision](_DECLINED_REQUESTS_MAX)
+        """The last declined approval of recent requests. The database indexes a decline only for its payer."""
         self._read_till = partial(read_till, engine, self._sales, self._declined, base_url)
         self._statement_limit = ConcurrencyLimit("statements", per_identity=_STATEMENTS_PER_CALLER)
         self._till_limit = ConcurrencyLimit("streams", per_identity=_STREAMS_PER_TILL)
@@ -226,7 +226,7 @@ class FeedService(feed_pb2_grpc.FeedServiceServicer):
     def _note_decisions(self, decisions: Collection[Decision]) -> None:
         for decision in decisions:
             if not decision.is_committed and (request_key := decision.transaction.request_key):
-                self._declined[request_key] = True
+                self._declined[request_key] = decision
         if self._wakeups:
             self._wake(
                 {each.transaction.payer for each in decisions} | {each.transaction.payee for each in decisions}

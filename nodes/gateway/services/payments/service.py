@@ -38,6 +38,7 @@ from nodes.gateway.rejections import rejection_error
 from nodes.gateway.services.payments import lookup
 from nodes.gateway.services.payments.balances import explain_top_ups, read_accounts
 from nodes.gateway.services.payments.codec import error_to_proto, payment_id_from_request, payment_to_proto
+from nodes.gateway.services.payments.duplicates import Duplicates
 from nodes.gateway.services.payments.history import list_payments
 from nodes.gateway.services.payments.payout_labels import label_payouts
 from nodes.gateway.services.payments.request_codec import parse_link
@@ -74,6 +75,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         self._access = access
         self._engine = engine
         self._audit = audit
+        self._duplicates = Duplicates(engine)
         self._user_windows = WeakValueDictionary[str, _FlowWindow]()
         self._stream_readers: set[asyncio.Task[None]] = set()
         self._stopping = asyncio.Event()
@@ -284,7 +286,13 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
             raise invalid_fields(
                 ("currency", f"must be {follow_on.currency}, the currency of the original transaction")
             )
-        return await self._submit(annotated(follow_on, request.metadata, request.idempotency_key), origin)
+        follow_on = annotated(follow_on, request.metadata, request.idempotency_key)
+        if not (isinstance(request, pb.RefundRequest) and request.warns_of_duplicate):
+            return await self._submit(follow_on, origin)
+        async with self._duplicates.lock(follow_on):
+            if duplicate := await self._duplicates.find(follow_on, request.duplicate_id):
+                return {"duplicate": duplicate}
+            return await self._submit(follow_on, origin)
 
     async def _submit(self, transaction: Transaction, origin: Transaction | None = None) -> dict[str, Any]:
         """Execute a transaction, and return the fields of its response."""

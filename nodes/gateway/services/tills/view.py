@@ -1,6 +1,6 @@
 """Builds everything that a till may see of its stall."""
 
-from collections.abc import Container, Sequence
+from collections.abc import Mapping, Sequence
 
 from google.protobuf.field_mask_pb2 import FieldMask
 from msgspec.structs import replace
@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from interbank.v1 import feed_pb2 as pb
 from interbank.v1.checkout_pb2 import PAYMENT_REQUEST_STATUS_OPEN
 from interbank.v1.payment_pb2 import ListPaymentsRequest
-from nodes.core.kinds import REFUNDABLE
-from nodes.core.models import Decision, IdempotencyKey, Kind
+from nodes.core.kinds import REFUNDABLE, STATUS_CHANGES
+from nodes.core.models import Decision, IdempotencyKey, Kind, Reason
 from nodes.core.roles import Scope
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
@@ -27,6 +27,7 @@ from nodes.gateway.services.tills.takings import DailySales
 from nodes.rpc.context import Principal, current_caller
 from nodes.storage.interface import GatewayStore
 from nodes.storage.search import terms
+from nodes.storage.search.reader import search
 from nodes.wire.codec import timestamp_to_proto
 
 _YEAR_9000_US = 221_845_392_000_000_000
@@ -42,14 +43,14 @@ _VISIBLE = FieldMask(
 async def read_till(
     engine: PaymentEngine,
     sales: DailySales,
-    declined: Container[IdempotencyKey],
+    declined: Mapping[IdempotencyKey, Decision],
     base_url: str,
     till: Principal,
     request: pb.WatchTillRequest,
 ) -> pb.WatchTillResponse:
     """Return a till's view, as described in feed.proto, without ``unavailable_banks``. Raises `RpcError`.
 
-    ``declined`` contains the payment requests that somebody has tried in vain to pay.
+    ``declined`` has the last declined approval of each payment request that somebody has tried in vain to pay.
     """
     view, owner, caller = pb.WatchTillResponse(), till.user, current_caller()
 
@@ -59,6 +60,7 @@ async def read_till(
         key = None if is_owner else require_own_key(user, till, Scope.TILL)
         view.name, view.merchant_name = key.name if key else "", require_stall_name(user)
         view.banks.extend(each.bank for each in user.accounts if each.bank not in state.coordinator.retired)
+        decline = None
         if request.request_id:
             request_id = payment_id_from_request(request.request_id, "request_id")
             sale = sale_id(key.id, request_id) if key else request_id, owner
@@ -66,11 +68,13 @@ async def read_till(
             if created and created.transaction.kind is Kind.REQUEST:
                 [described] = await describe_requests(state.store, [created], base_url)
                 view.sale.CopyFrom(conceal_payer(caller, described))
-                view.is_sale_declined = described.status == PAYMENT_REQUEST_STATUS_OPEN and sale in declined
+                decline = declined.get(sale) if described.status == PAYMENT_REQUEST_STATUS_OPEN else None
+                view.is_sale_declined = decline is not None
                 if request.sale_only and view.sale.payment_transaction_id:
                     paid = (await find_endings(state.store, [sale])).values()
                     view.payer_names.update(await find_merchant_names(state.store, paid, owner))
                     view.payer_names.update(await find_person_names(state.store, paid, owner))
+        view.blocked_banks.extend([bank for bank in view.banks if await _is_blocked(owner, bank, decline, state)])
         return key.created_at_us if key else 0
 
     async def choose(_: GatewayStore, read: Sequence[Decision]) -> list[Decision]:
@@ -100,3 +104,20 @@ async def read_till(
     view.shift_started_at.CopyFrom(timestamp_to_proto(start_us))
     view.shift.CopyFrom(await sales.read_shift(owner, till.api_key_id, start_us))
     return view
+
+
+async def _is_blocked(owner: str, bank: str, decline: Decision | None, state: GatewayState) -> bool:
+    """Return whether a stall's account cannot receive money. No bank is asked, so that no till waits.
+
+    A bank with its own ledger can also freeze an account itself, which only the sale's ``decline`` reveals.
+    """
+    query = terms.user_query(
+        owner, terms.by_user(owner, bank), lambda it: it.is_committed and it.kind in STATUS_CHANGES
+    )
+    changes, _ = await search(state.store, query, range(state.last_sequence, 0, -1), 1)
+    if changes and changes[0].transaction.kind is not Kind.UNFREEZE:
+        return True
+    if decline is None or decline.transaction.payee_bank != bank:
+        return False
+    is_newer = not changes or changes[0].sequence < decline.sequence
+    return is_newer and decline.reason is Reason.PAYEE_CANNOT_RECEIVE

@@ -275,3 +275,12 @@ async def test_a_page_token_of_requests_remembers_its_filter(services):
     rest = partial(services.call, "bob", "ListPaymentRequests", page_token=first.next_page_token)
     assert [request.url for request in (await rest()).payment_requests] == links[:1]
     assert await refusal(rest(end_to_end_id="B")) == "INVALID_ARGUMENT page_token"
+
+
+async def test_a_sandbox_returns_the_payer_to_any_plain_http_address(services):
+    services.gateway.registry.is_sandbox = True
+    link = await services.ask(amount_minor=5, return_url="http://127.0.0.1:3000/done")
+    shown = (await services.call("alice", "GetOwnCheckout", link=link)).checkout
+    assert shown.return_url == f"http://127.0.0.1:3000/done?payment_request={shown.request_id}"
+    services.gateway.registry.is_sandbox = False
+    assert not (await services.call("alice", "GetCheckout", link=link)).checkout.return_url

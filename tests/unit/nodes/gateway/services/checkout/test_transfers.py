@@ -88,5 +88,5 @@ async def test_of_equal_transfers_that_race_one_is_paid_until_the_warning_lapses
     session = await switch.log_in("alice")
     answers = await asyncio.gather(*(switch.call(session, "Approve", **order()) for _ in range(3)))
     assert [answer.HasField("duplicate") for answer in answers] == [False, True, True]
-    monkeypatch.setattr("nodes.gateway.services.checkout.transfers._DUPLICATE_WINDOW_US", -1)
+    monkeypatch.setattr("nodes.gateway.services.payments.duplicates._WINDOW_US", -1)
     assert (await switch.call(session, "Approve", **order())).HasField("payment")

@@ -12,24 +12,7 @@ from nodes.core.users import api_keys
 from nodes.gateway.services.checkout import service as checkout
 from nodes.gateway.services.tills.takings import DailySales
 from tests.support.gateway.calling import refusal
-
-
-async def admit(services, secret):
-    await services.gateway.access.api_keys.admit(secret, "")
-    return services.as_token(secret)
-
-
-async def pair(services, name):
-    """Return the key of a new till of alice."""
-    terms = {"name": name, "scopes": ["SCOPE_PAIRING"], "expires_in": {"seconds": 600}}
-    code = await services.call("alice", "CreateApiKey", password="alice123", **terms)
-    return (await services.call(await admit(services, code.secret), "PairTill")).secret
-
-
-async def ask(services, till, amount_minor, request_id=None):
-    terms = {"payee_account": "alice@HDFC", "amount_minor": amount_minor, "currency": "INR"}
-    seller = await admit(services, till) if till else "alice"
-    return await services.call(seller, "CreatePaymentRequest", request_id=request_id or str(uuid4()), **terms)
+from tests.support.gateway.tills import ask, pair
 
 
 async def sell(services, till, amount_minor):
