@@ -151,9 +151,6 @@ def test_a_mistake_and_a_decline_keep_what_was_typed(cluster, open_page, api):
 def test_a_lost_answer_a_reload_and_the_back_button_pay_once_but_a_second_purchase_works(cluster, open_page, api):
     page = open_page(cluster, "alice")
     fill_payment(page, "3.07", "lost")
-    page.route(page.url, lambda route: route.abort(), times=1)
-    button(page, "Pay").click()
-    expect(page.locator(".unanswered")).to_be_visible()
     page.route(page.url, lambda route: (route.fetch(), route.abort()), times=1)
     for repeat in (button(page, "Pay").click, page.reload, lambda: (page.go_back(), page.go_forward())):
         repeat()

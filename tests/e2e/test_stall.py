@@ -19,6 +19,7 @@ from tests.support.timing import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 PHONE = {"viewport": {"width": 390, "height": 700}, "locale": "de-DE"}
+NEW_PASSWORD = "plover-quince-Xylem"
 SMALL = {"width": 375, "height": 553}
 ZOOMED = {"width": 195, "height": 350}
 
@@ -285,6 +286,7 @@ def test_a_seller_sees_that_a_payer_was_declined_and_the_code_can_still_be_paid(
         expect(payer.locator(".notice.red")).to_be_visible()
         expect(payer.locator("#top-up")).to_have_count(0)  # This bank has no instructions for top-ups.
         expect(seller.locator("#declined")).to_be_visible()
+        expect(seller.locator("#screen [href$='/payments']")).to_be_visible()
         check_screen(seller, "open", "sale-11-declined")
         assert "bob" not in seller.locator("#screen").inner_text().lower()
         cluster.run("account", "deposit", "bob@HDFC", "9000", f"--id=cash-{is_till}", "--reason=cash")
@@ -293,6 +295,26 @@ def test_a_seller_sees_that_a_payer_was_declined_and_the_code_can_still_be_paid(
         button(seller, "Nächster Verkauf").click()
         sell(seller, shop, "1")
         expect(seller.locator("#declined")).to_have_count(0)
+
+
+def test_a_till_says_that_its_stall_is_frozen_and_takes_its_code_with_it_when_it_is_unpaired(
+    cluster, open_page, stall
+):
+    till = pair_till(cluster, open_page, stall, "Uta")
+    with cluster.client("shop") as shop:
+        link = sell(till, shop, "3,33")
+        cluster.run("account", "freeze", "shop@HDFC", "--reason=check", "--id=freeze")
+        expect(till.locator("#blocked")).to_be_visible()
+        check_screen(till, "open", "sale-13-frozen")
+        cluster.run("account", "unfreeze", "shop@HDFC", "--reason=checked", "--id=unfreeze")
+        expect(till.locator("#blocked")).to_have_count(0)
+        stall.goto("/account/tills")
+        stall.on("dialog", lambda dialog: dialog.accept())
+        stall.locator(".tills li", has_text="Uta").get_by_role("button").click()
+        expect(till.locator("#unpaired")).to_be_visible()
+        check_step(till, "sale-14-unpaired")
+        wait_until(lambda: next(iter(shop.payment_requests())).status == "cancelled", "the code's cancellation")
+    expect(open_page(cluster, "bob", link).locator("main")).to_have_attribute("data-state", "closed")
 
 
 def test_the_requests_screen_notices_that_a_new_request_was_paid(cluster, stall):
@@ -371,3 +393,20 @@ def test_the_screen_warns_while_the_gateway_hangs_and_continues_after_the_failov
             os.kill(pid, signal.SIGKILL if name == leader else signal.SIGCONT)
     pay("Kuchen")
     expect(stall.locator("#connection")).to_be_empty()
+
+
+def test_an_owner_is_told_before_and_after_that_a_new_password_stops_her_tills(cluster, open_page, stall):
+    """It changes the stall's password, so it is the last test."""
+    pair_till(cluster, open_page, stall, "Ole")
+    stall.goto("/security")
+    form = stall.locator("[action='/security/password']")
+    expect(form.locator("#tills-stop")).to_be_visible()
+    form.scroll_into_view_if_needed()
+    check_step(stall, "till-5-password")
+    for name, text in ("password", "shop123"), ("new_password", NEW_PASSWORD), ("repeated", NEW_PASSWORD):
+        form.locator(f"[name={name}]").fill(text)
+    form.get_by_role("button").click()
+    stall.wait_for_url("**/security?changed=true")
+    stall.goto("/account/tills")
+    expect(stall.locator("#stopped")).to_contain_text("Ole")
+    check_step(stall, "till-6-stopped")

@@ -13,6 +13,7 @@ from uuid import UUID
 
 from interbank import NotFound
 from interbank.v1.checkout_pb2 import DirectTransfer
+from interbank.v1.payment_pb2 import Payment
 from nodes.web.base.cookies import APPROVAL_PATH
 
 SEND_PATH = "/send/"
@@ -52,6 +53,10 @@ class Link(NamedTuple):
     def transfer(self) -> DirectTransfer | None:
         """The transfer without its amount, or None for a payment request."""
         return DirectTransfer(payment_id=self.payment_id, payee_account=self.payee) if self.is_transfer else None
+
+    def to_receipt(self, payment: Payment) -> "Link":
+        """Return the page that shows another payment of the same payer, in the same session."""
+        return Link(self.prefix, payee=payment.payee_account, payment_id=payment.payment_id)
 
     def after_decline(self) -> "Link":
         """Return the link for another try at a transfer. It is the same in every tab, so only one of them pays."""

@@ -24,7 +24,16 @@ async def list_tills(
 ) -> Response:
     """Show the paired tills and the unused codes, and the form for another code."""
     listed = await session.call(console, lambda gateway: gateway.api_keys.ListApiKeys, pb.ListApiKeysRequest())
-    return page(request, "tills.html.j2", keys=[*map(ApiKey.from_proto, listed.api_keys)], was_used=was_used)
+    keys = [*map(ApiKey.from_proto, listed.api_keys)]
+    return page(request, "tills.html.j2", keys=keys, stopped=_name_stopped_tills(keys), was_used=was_used)
+
+
+def _name_stopped_tills(keys: list[ApiKey]) -> list[str]:
+    """Return the tills that a change of the login has ended, until a till works again."""
+    tills = [key for key in keys if key.scopes == ("till",)]
+    if any(till.status == "active" for till in tills):
+        return []
+    return sorted({till.name for till in tills if till.status == "invalidated"})
 
 
 @router.post("")

@@ -134,7 +134,8 @@ class _Position(NamedTuple):
 
 def _describe_shown(request_id: str, view: WatchTillResponse) -> str:
     """Return a text that changes whenever the screen must be drawn again."""
-    return f"{request_id}.{_state_of(view)}{'.declined' if view.is_sale_declined else ''}"
+    declined = ".declined" if view.is_sale_declined else ""
+    return ".".join([request_id, _state_of(view) + declined, *view.blocked_banks])
 
 
 def _state_of(view: WatchTillResponse) -> str:

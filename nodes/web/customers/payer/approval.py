@@ -78,6 +78,7 @@ from nodes.web.customers.payer.approval_states import (
     can_approve,
     choose_state,
     choose_visitor_state,
+    find_unsent_amount,
     is_declined_transfer,
     is_top_up,
     keeps_attempt,
@@ -112,18 +113,18 @@ _Link = Annotated[Link, Depends(_current_link)]
 
 
 class _Entries(BaseModel):
-    """What the payer enters for a transfer."""
+    """What the payer enters for a transfer, and the equal payment of which the page has warned."""
 
     amount: str = ""
     memo: str = ""
-    duplicate_id: str = ""
+    duplicate_id: str = Field("", pattern="^[0-9a-f-]{0,36}$")
 
     def to_order(self, link: Link, currency: str) -> pb.ApproveRequest:
         """Return the approval without its payer. Raises `FormError`."""
         if transfer := link.transfer:
             transfer.amount_minor = read_amount(self.amount, currency)
             transfer.memo, transfer.duplicate_id = self.memo, self.duplicate_id
-        return pb.ApproveRequest(link=link.secret, transfer=transfer)
+        return pb.ApproveRequest(link=link.secret, transfer=transfer, warns_of_duplicate=True)
 
 
 class _Approval(_Entries):
@@ -214,7 +215,8 @@ async def approve(
         order.payer_account = f"{session.user}@{form.bank}"
         return await _show_to_customer(request, console, session, link, order)
     earlier = attempts.read_attempt(request, link.secret, session)
-    attempt = attempts.Attempt(earlier.payment_id if earlier else new_payment_id(), form.bank, form.grants_mandate)
+    payment_id = earlier.payment_id if earlier else new_payment_id()
+    attempt = attempts.Attempt(payment_id, form.bank, form.grants_mandate, form.duplicate_id)
     if session.has_passkey:
         try:
             return await _show_to_customer(request, console, session, link, _to_order(link, session, attempt))
@@ -333,6 +335,8 @@ def _to_order(link: Link, session: Session, attempt: attempts.Attempt) -> pb.App
         payer_account=f"{session.user}@{attempt.bank}",
         grants_mandate=attempt.grants_mandate,
         known_periods=pb.Period.values(),
+        warns_of_duplicate=True,
+        duplicate_id=attempt.duplicate_id,
     )
 
 
@@ -407,11 +411,14 @@ async def _show_state(
         answer = answer._replace(result=Result.DECLINED, reason=PaymentView.from_proto(payment).reason)
         link = link.after_decline()
     tops_up = link.is_transfer and is_top_up(view, is_from_cashier=session.is_cashier)
+    unsent_minor = find_unsent_amount(view, order)
     match state:
         case State.RECEIPT:
             if link.is_transfer:
                 checkout.amount_minor, checkout.description = payment.amount_minor, payment.memo
             details = {"payee": view.payee, "payment": payment, "is_top_up": tops_up, "balance_minor": None}
+            details["unsent_minor"] = unsent_minor
+            details["is_repeat"] = order is not None and not answer.is_new
             # A shop's customer leaves within seconds, and a cashier's balance would pass for the member's.
             if not (checkout.return_url or tops_up):
                 details["balance_minor"] = await _read_balance(console, session, payment, answer)
@@ -440,11 +447,11 @@ async def _show_state(
                 "failure": answer.failure,
                 "typed": typed,
                 "duplicate": duplicate,
-                "duplicate_url": duplicate and link._replace(payment_id=duplicate.payment_id).url,
+                "duplicate_url": duplicate and link.to_receipt(duplicate).url,
             }
             return _page(request, state, link, checkout, 200, **context)
         case _:
-            return _page(request, state, link, checkout)
+            return _page(request, state, link, checkout, unsent_minor=unsent_minor)
 
 
 async def _read_funds(console: Console, session: Session, timeout_s: float | None = None) -> Balances:
@@ -500,7 +507,7 @@ async def _send(
     # The response omits refunds and captures, and a gateway of release 3.0 omits the checkout.
     if view.checkout.payee_account and not (response.replayed or view.checkout.is_manual_capture):
         view.payment.CopyFrom(response.payment)
-    return Answer(Result.COMMITTED)
+    return Answer(Result.COMMITTED, is_new=not response.replayed)
 
 
 def _classify(error: ClientError, order: pb.ApproveRequest) -> Result:

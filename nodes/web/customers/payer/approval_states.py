@@ -51,7 +51,7 @@ class Result(StrEnum):
     COMMITTED = auto()
     DECLINED = auto()
     DUPLICATE = auto()
-    """The gateway has held a transfer back, because the payer has just made an equal one."""
+    """The gateway has held a payment back, because the payer has just made an equal one."""
     UNCONFIRMED = auto()
     """The gateway has not seen this attempt with a passkey's confirmation, which may still be on its way."""
     NOT_STARTED = auto()
@@ -70,6 +70,8 @@ class Answer(NamedTuple):
     duplicate: payment_pb2.Payment | None = None
     balance_minor: int | None = None
     """What a committed payment has left in the payer's account, if that is known without asking the bank."""
+    is_new: bool = False
+    """Whether this approval has moved the money, as opposed to an earlier one."""
 
     @property
     def failure(self) -> str:
@@ -86,6 +88,13 @@ def can_approve(view: pb.GetOwnCheckoutResponse) -> bool:
 def is_declined_transfer(view: pb.GetOwnCheckoutResponse, *, is_transfer: bool) -> bool:
     """Return whether a decline has used up the idempotency key in a transfer's address."""
     return is_transfer and view.payment.outcome == payment_pb2.OUTCOME_DECLINED
+
+
+def find_unsent_amount(view: pb.GetOwnCheckoutResponse, order: pb.ApproveRequest | None) -> int:
+    """Return the amount of an ``order`` that another tab has forestalled with a different amount, or else 0."""
+    if order is None or not view.HasField("payment") or order.transfer.amount_minor == view.payment.amount_minor:
+        return 0
+    return order.transfer.amount_minor
 
 
 def is_top_up(view: pb.GetOwnCheckoutResponse, *, is_from_cashier: bool) -> bool:

@@ -16,16 +16,20 @@ from nodes.web.base.sessions import Session
 
 
 class Attempt(NamedTuple):
-    """The idempotency key of an approval, the payer's chosen bank, and whether the approval grants a mandate."""
+    """The idempotency key of an approval, the payer's chosen bank, and whether the approval grants a mandate.
+
+    ``duplicate_id`` names the equal payment of which the payer has been warned, if any.
+    """
 
     payment_id: str
     bank: str
     grants_mandate: bool
+    duplicate_id: str = ""
 
 
 def write_attempt(request: Request, response: Response, link: str, session: Session, attempt: Attempt) -> None:
     """Store ``attempt`` in a signed cookie that is valid only for ``link`` and ``session``."""
-    value = f"{attempt.payment_id}.{attempt.bank}.{attempt.grants_mandate:d}"
+    value = f"{attempt.payment_id}.{attempt.bank}.{attempt.grants_mandate:d}.{attempt.duplicate_id}"
     cookie_jar.start_flow(request, response, _name(link), f"{value}.{_sign(value, link, session)}", LIFETIME_S_MAX)
 
 
@@ -34,8 +38,8 @@ def read_attempt(request: Request, link: str, session: Session) -> Attempt | Non
     value, _, signature = cookie_jar.get_cookie(request, _name(link)).rpartition(".")
     if not hmac.compare_digest(signature.encode(), _sign(value, link, session).encode()):
         return None
-    payment_id, bank, grants_mandate = value.split(".")
-    return Attempt(payment_id, bank, grants_mandate == "1")
+    payment_id, bank, grants_mandate, *duplicate_id = value.split(".")
+    return Attempt(payment_id, bank, grants_mandate == "1", *duplicate_id)
 
 
 def may_have_attempt(request: Request, link: str) -> bool:

@@ -173,6 +173,12 @@ class _Order(BaseModel):
     amount: str = ""
     memo: str = ""
     original_id: str = ""
+    duplicate_id: str = ""
+
+    @property
+    def has_amount(self) -> bool:
+        """Whether the order names an amount, as opposed to all that is left."""
+        return bool(self.amount) and self.action != "void"
 
 
 @router.post("/transactions", dependencies=[requires_role_for("PaymentService/Refund")])
@@ -184,7 +190,11 @@ async def transact(
     On success, a receipt replaces the form. Otherwise only the form's message and payment ID are replaced.
     """
     try:
-        result, line = await _send(console, session, order)
+        response = await _send(console, session, order)
+        if isinstance(response, pb.RefundResponse) and response.HasField("duplicate"):
+            duplicate = response.duplicate
+            return page(request, "account_answer.html.j2", 409, duplicate=duplicate, payment_id=order.payment_id)
+        result = TransactionResult.from_proto(response.payment)
     except (Unauthenticated, PermissionDenied):
         raise
     except ClientError as error:
@@ -193,26 +203,28 @@ async def transact(
         return page(request, "account_answer.html.j2", problem.status, **context)
     if result.outcome == "declined":
         return page(request, "account_answer.html.j2", 402, declined=result, payment_id=new_payment_id())
+    line = f"{order.action} {order.original_id}" + (f" {result.amount}" if order.has_amount else "")
     quote = "'" if '"' in order.memo else '"'
     line += f" memo {quote}{order.memo}{quote}" if order.memo else ""
     command = f"./cluster shell -u {session.user} -e {shlex.quote(f'{line} id {result.payment_id}')}"
     return receipt(request, "account_receipt.html.j2", action=order.action, result=result, command=command)
 
 
-async def _send(console: Console, session: Session, order: _Order) -> tuple[PaymentView, str]:
-    """Return the decided transaction, and the start of the equivalent shell command. Raises `ClientError`."""
+async def _send(
+    console: Console, session: Session, order: _Order
+) -> pb.RefundResponse | pb.CaptureResponse | pb.VoidResponse:
+    """Return the gateway's response. Raises `ClientError`."""
     options: dict[str, Any] = {"metadata": session.metadata, "timeout": deadlines.attempt_s}
     key, currency = order.payment_id, console.config.currency
     with console.gateway.connect() as gateway:
         method: Any = order.action.title()
-        has_amount = order.amount and order.action != "void"
-        amount = (None, read_amount(order.amount, currency), currency) if has_amount else (None, None, "")
-        follow_on = follow_on_request(method, (order.original_id, ""), key, order.memo, amount)
-        view = TransactionResult.from_proto(
-            (await getattr(gateway.payments, method)(follow_on.message, **options)).payment
-        )
-    part = f" {view.amount}" if has_amount else ""
-    return view, f"{order.action} {order.original_id}{part}"
+        amount = (None, read_amount(order.amount, currency), currency) if order.has_amount else (None, None, "")
+        message = follow_on_request(method, (order.original_id, ""), key, order.memo, amount).message
+        if isinstance(message, pb.RefundRequest):
+            message.warns_of_duplicate, message.duplicate_id = True, order.duplicate_id
+        response: pb.RefundResponse | pb.CaptureResponse | pb.VoidResponse
+        response = await getattr(gateway.payments, method)(message, **options)
+    return response
 
 
 @router.get("/payments/{transaction_id}/actions")
