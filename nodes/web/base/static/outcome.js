@@ -5,7 +5,7 @@
 // An answer that leaves the outcome open says so with data-outcome, which is "unknown" or "not-started".
 (() => {
   const PATIENCE_MS = 4000;
-  const PATIENCE_MAX_MS = 64000;
+  const PATIENCE_MAX_MS = 30000;
   const UPLOAD_BYTES_PER_MS = 50;
   const RETRY_MS = 2000;
   const SLOW_CALL_MS = 8000; // With the first patience, this exceeds the console's deadline for a transaction.
@@ -19,7 +19,7 @@
   function enter(state) {
     const notice = document.getElementById("checking");
     page.dataset.form = state;
-    notice.hidden = state !== "checking" && state !== "offline";
+    notice.hidden = !["checking", "offline", "confirming"].includes(state);
     if (!notice.hidden) notice.focus();
   }
 
@@ -86,12 +86,17 @@
         const controller = new AbortController();
         const response = await Promise.race([this.attempt(url, request, controller.signal, true), sleep(patienceMs)]);
         controller.abort();
-        if (response === undefined) patienceMs = Math.min(2 * patienceMs, Math.max(patienceMs, PATIENCE_MAX_MS));
-        else if (response === null) await sleep(RETRY_MS);
-        else if (!(request.headers?.[CREDENTIAL] && isRefusedPasskey(response))) return response;
-        else {
+        if (response === undefined) {
+          if (patienceMs < PATIENCE_MAX_MS) patienceMs *= 2; // The server is there, so the request may only be slow.
+        } else if (response === null) {
+          await sleep(RETRY_MS);
+        } else if (!(request.headers?.[CREDENTIAL] && isRefusedPasskey(response))) {
+          if (this.isUnconfirmed && !ended.aborted) enter("confirming");
+          return response;
+        } else {
           // An earlier request has used the confirmation, or a restart has voided it. The server asks for another.
           await Promise.race([first, sleep(SLOW_CALL_MS)]);
+          if (ended.aborted) break;
           this.isUnconfirmed = true;
           request = { ...request, headers: { ...request.headers } };
           delete request.headers[CREDENTIAL];
@@ -148,9 +153,10 @@
       const response = await fetchWithPasskey(form, url, request, (...sent) => submission.send(...sent));
       if (response) form.querySelector(".unanswered")?.remove();
       else if (submission.isUnconfirmed) showUnanswered(form);
-      // A session that has ended, or a service that is down, says nothing about an earlier request.
+      // An answer that refuses the session says nothing about an earlier request.
       if (!response) isOpen = submission.isUnconfirmed || wasUnanswered;
-      else isOpen = (response.status === 401 || response.status >= 500) && (submission.isInDoubt || wasUnanswered);
+      else if ([401, 403, 429].includes(response.status)) isOpen = submission.isInDoubt || wasUnanswered;
+      else isOpen = response.status >= 500;
       return response;
     } finally {
       remember(form, isOpen);
