@@ -1,8 +1,8 @@
 """The life of a destination: what it inherits from the one before, when it is void, and when it must wait.
 
-Nothing but age deletes a destination that is given up. It is *erased* instead, which removes its IBAN and its
-holder, and keeps just enough to tell the approver whether the next IBAN is another one. Otherwise, a thief could
-hide his change by cancelling the request and asking again.
+A destination that is given up is *erased*, and deleted only later. Erasing removes its IBAN and its holder, and
+keeps just enough to tell the approver whether the next IBAN is another one. Otherwise, a thief could hide his
+change by cancelling the request and asking again.
 """
 
 from hashlib import sha256
