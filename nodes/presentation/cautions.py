@@ -35,8 +35,8 @@ def warn_of_shortfall(available_minor: int, refundable_minor: int, currency: str
 
 _CREDIT_CAUTIONS: dict[int, str] = {
     State.MATCHED: "The next upload of its statement credits it. If you send the money back, dismiss it first.",
-    State.POSSIBLE_DUPLICATE: "Credit it only if your online banking shows this amount, and it was not credited"
-    " earlier.",
+    State.POSSIBLE_DUPLICATE: "Credit it only if your online banking shows this amount, and it has been neither"
+    " credited under another date nor deposited by hand.",
     State.LISTED: "No upload credits it, for example because it was imported with a correction, or before its"
     " member had an account. Credit it only if your online banking shows it, and she has not received it yet.",
     State.REVERSED: "Credit it only if the reversal belongs to another transfer. If it has been deposited by hand,"

@@ -190,7 +190,7 @@ def test_overlapping_statements_credit_each_transfer_once_and_staff_assign_the_r
     olga.goto("/top-ups")
     expect(olga.locator("#unmatched").get_by_role("link")).to_have_count(0)
     campus.run("account", "deposit-statement", path, "--yes")
-    early = bank.top_up("m3", "3.00", 1)
+    early = bank.transfer("a donation", "3.00", 1)
     older = camt.file_of(early, opening=bank.opening - 3)
     form = preview(olga, path.read_bytes(), older, bank.file(*monday, *ignored))
     expect(form.locator("#early")).to_contain_text("€3.00")
@@ -287,7 +287,7 @@ def test_a_skipped_day_is_refused_until_it_is_corrected_and_a_later_download_fil
     button(olga, "Import with the correction").click()
     accept(olga, omar)
     expect(omar.locator(".facts")).to_contain_text("The bank has lost a day")
-    assert gains(campus, before) == {"m8": 800}
+    assert not gains(campus, before)
 
     olga.goto("/top-ups")
     expect(olga.locator(".imported")).to_contain_text(bank.day(3))
@@ -303,7 +303,31 @@ def test_a_skipped_day_is_refused_until_it_is_corrected_and_a_later_download_fil
 
     (late := campus.folder / "late.xml").write_bytes(skipped)
     report = json.loads(campus.run("account", "deposit-statement", late, path, "-y", "-o", "json", expect=None))
-    assert [row["account"] for row in report["credited"] + report["unmatched"]] == ["m9@UNI"]
+    assert [row["account"] for row in report["credited"] + report["unmatched"]] == ["m9@UNI", "m8@UNI"]
+
+
+@pytest.mark.ci
+def test_staff_are_told_of_a_skipped_day_whose_entries_cancel(campus, operators, bank):
+    def numbered(number, *entries, **options):
+        return bank.file(*entries, **options).replace(b"<Acct>", b"<ElctrncSeqNb>%d</ElctrncSeqNb><Acct>" % number)
+
+    before, path = balances(campus), campus.folder / "days.zip"
+    tuesday = next(number for number in range(2, 9) if date.fromisoformat(bank.day(number)).weekday() == 1)
+    days = [
+        numbered(700, first=bank.day(1), last=bank.day(tuesday - 1)),
+        numbered(701, bank.top_up("m11", "12.00", tuesday), bank.transfer("fee", "-12.00", tuesday)),
+        numbered(702, last=bank.day(tuesday + 1)),
+    ]
+    form = preview(operators[0], days[0], days[2])
+    expect(form.locator("#refusal")).to_contain_text(bank.day(tuesday))
+    look_at(operators[0], "statement-skips-days")
+    form = preview(operators[0], days[0], bank.file(last=bank.day(tuesday + 1)))
+    expect(form.locator("#skipped")).to_contain_text(bank.day(tuesday))
+    look_at(operators[0], "statement-perhaps-skips-days")
+    for files, code in (days[::2], 1), (days, 0):
+        path.write_bytes(camt.zip_of({f"{number}.xml": file for number, file in enumerate(files)}))
+        campus.run("account", "deposit-statement", path, "--yes", expect=code)
+    assert gains(campus, before) == {"m11": 1200}
 
 
 def test_the_command_imports_a_statement_that_does_not_add_up_only_with_its_difference(campus, bank):

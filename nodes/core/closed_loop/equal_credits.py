@@ -1,12 +1,13 @@
 """Finds the new credits that could be recorded ones to which the bank has given another date.
 
 The balance normally reveals a moved entry, but other entries can hide it: a debit that has moved with it, or an
-equal credit on a skipped day. A new credit is therefore doubted if it has the amount and the member's reference of
-a recorded credit whose date the upload does not confirm. That is a credit:
+equal credit on a skipped day. So can a correction that was made before the entry reappeared. A new credit is
+therefore doubted if it has the amount and the member's reference of a recorded credit whose date the upload does
+not confirm. That is a credit:
 
 - on a day of the upload, which lacks it;
 - after the last day of the new credit's part, unless the upload has it;
-- on any other day, if days may be missing before that part.
+- outside that part, and before days that may be missing, or before a recent correction that still stands.
 
 Members repeat their top-ups, so in the last two cases, two different references of the bank settle the doubt.
 """
@@ -16,6 +17,11 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from nodes.core.closed_loop.bank_transfers import BankTransfer, bank_key_of
+from nodes.core.closed_loop.real_account import Correction, add_days
+from nodes.core.closed_loop.statement_parts import Part
+
+_CORRECTION_DAYS = 90
+"""For how long a correction is recent. Some stand for good, and must not hold up repeated top-ups for ever."""
 
 
 class NewCredits(NamedTuple):
@@ -25,7 +31,16 @@ class NewCredits(NamedTuple):
     part_ids: set[str]
     """The IDs of all entries of the part."""
     last_date: str
-    follows_gap: bool
+    unconfirmed_through: str
+    """The last of the earlier days that the part's opening balance does not confirm, or an empty string."""
+
+
+def find_unconfirmed_through(part: Part, corrections: Iterable[Correction]) -> str:
+    """Return the date of the latest correction that may have absorbed a credit which ``part`` has again."""
+    first, last = part.days
+    since = add_days(first, -_CORRECTION_DAYS)
+    dates = (it.booking_date for it in corrections if not it.is_filled and since <= it.booking_date <= last)
+    return max(dates, default="")
 
 
 def find_doubted(
@@ -38,10 +53,9 @@ def find_doubted(
     lacked = set(map(_undated, missing))
     elsewhere = [record for record in records if record.id not in uploaded_ids]
     for part in parts:
-        if part.follows_gap:
-            unconfirmed = [record for record in records if record.id not in part.part_ids]
-        else:
-            unconfirmed = [record for record in elsewhere if record.booking_date > part.last_date]
+        unconfirmed = [record for record in elsewhere if record.booking_date > part.last_date]
+        if through := part.unconfirmed_through:
+            unconfirmed += [it for it in records if it.booking_date <= through and it.id not in part.part_ids]
         bank_keys = defaultdict[object, set[str]](set)
         for record in unconfirmed:
             bank_keys[_undated(record)].add(bank_key_of(record))

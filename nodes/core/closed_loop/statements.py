@@ -43,7 +43,7 @@ from nodes.core.closed_loop.bank_transfers import (
 )
 from nodes.core.closed_loop.batch_bookings import regroup
 from nodes.core.closed_loop.corrections import Corrections
-from nodes.core.closed_loop.equal_credits import NewCredits, find_doubted
+from nodes.core.closed_loop.equal_credits import NewCredits, find_doubted, find_unconfirmed_through
 from nodes.core.closed_loop.real_account import Correction, RealAccount, add_days
 from nodes.core.closed_loop.skipped_days import SkippedDays, find_skipped_days, find_uncovered_weekdays
 from nodes.core.closed_loop.statement_parts import Part, Statement
@@ -138,7 +138,7 @@ def plan_import(
         [correction for correction in corrections.by_id.values() if correction not in recorded.corrections],
         [*missing.values()],
         books.skipped,
-        {credit.reference for news in books.news if news.follows_gap for credit in news.credits} - {""},
+        {credit.reference for news in books.news if news.unconfirmed_through for credit in news.credits} - {""},
         books.faults,
         check_dates(statement, today) or check_order(books.faults, order, statement.currency),
     )
@@ -240,9 +240,10 @@ class _Books:
         elif skipped:
             self.skipped.append(skipped)
         self._advance(part, entries, verdict, correction_id)
-        follows_gap = any(find_uncovered_weekdays(correction.since_date, part) for correction in verdict.filled)
-        follows_gap |= bool(verdict.fault or skipped)
-        return self._record(part, entries, verdict.start, is_counted=True, follows_gap=follows_gap)
+        unconfirmed_through = find_unconfirmed_through(part, self.corrections.by_id.values())
+        if verdict.fault or skipped or any(find_uncovered_weekdays(it.since_date, part) for it in verdict.filled):
+            unconfirmed_through = part.days[1]
+        return self._record(part, entries, verdict.start, unconfirmed_through, is_counted=True)
 
     def _judge(self, part: Part, entries: list[BankTransfer], start: str, skipped: SkippedDays | None) -> _Verdict:
         account, (first, last) = self._account_for(part), part.days
@@ -307,7 +308,13 @@ class _Books:
     # -- carrying out a verdict ---------------------------------------------------
 
     def _record(
-        self, part: Part, entries: list[BankTransfer], start: str, *, is_counted: bool, follows_gap: bool = False
+        self,
+        part: Part,
+        entries: list[BankTransfer],
+        start: str,
+        unconfirmed_through: str = "",
+        *,
+        is_counted: bool,
     ) -> list[BankTransfer]:
         """Return the entries' new records. One before ``start`` remains without an ID, unless staff need it."""
         doubtful_through = self.recorded.last_legacy_date
@@ -329,9 +336,8 @@ class _Books:
         numbered = dict(zip(kept, number_entries([*kept.values()], used), strict=True))
         self._save(numbered.values())
         if new_credits := [it for it in numbered.values() if it.is_credit and it.id not in used]:
-            self.news.append(
-                NewCredits(new_credits, {it.id for it in numbered.values()}, part.days[1], follows_gap)
-            )
+            part_ids = {transfer.id for transfer in numbered.values()}
+            self.news.append(NewCredits(new_credits, part_ids, part.days[1], unconfirmed_through))
         return [numbered.get(index, entry) for index, entry in enumerate(entries)]
 
     def _save(self, transfers: Iterable[BankTransfer]) -> None:

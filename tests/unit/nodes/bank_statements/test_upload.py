@@ -13,7 +13,19 @@ from nodes.bank_statements.transfers import describe_state, fingerprint, parse_d
 from nodes.bank_statements.upload import read_upload
 from nodes.core.closed_loop.bank_transfers import State
 from nodes.core.models import Reason
-from tests.support.camt import REPORT, balance, balanced, booking, document, file_of, statement, tag, zip_of
+from tests.support.camt import (
+    REPORT,
+    balance,
+    balanced,
+    booking,
+    document,
+    entry,
+    file_of,
+    money,
+    statement,
+    tag,
+    zip_of,
+)
 
 MON, TUE, WED = "2026-03-02", "2026-03-03", "2026-03-04"
 ANNA, FEE, BEN = booking(MON, "20", "anna"), booking(MON, "-5", "fee"), booking(WED, "30", "ben")
@@ -176,3 +188,21 @@ def test_a_difference_may_have_a_sign(text, minor):
 
 def test_every_state_has_words_of_its_own():
     assert len({describe_state(state, Reason.INSUFFICIENT_FUNDS) for state in State}) == len(State)
+
+
+@pytest.mark.parametrize(("name", "expected"), [("camt.053.001.02", (71, MON)), (REPORT, (0, ""))])
+@pytest.mark.parametrize(
+    ("start", "from_date"), [(f"{TUE}T00:00:00+01:00", TUE), (f"{MON}T20:00:00", ""), ("?", "")]
+)
+def test_a_part_says_what_precedes_it(name, expected, start, from_date):
+    head = tag("ElctrncSeqNb", "0071"), tag("FrToDt/FrDtTm", start)
+    [part] = read(
+        document(statement(*head, balance("PRCD", "1", MON), balance("CLBD", "1", WED)), name=name)
+    ).parts
+    assert (part.sequence_number, part.previous_closing_date, part.from_date) == (*expected, from_date)
+
+
+def test_the_batches_of_joined_pages_have_different_numbers():
+    batch = entry(tag("NtryDtls", tag("TxDtls", money("1")) * 2), amount="2")
+    found = read(page(1, balance("OPBD", "0", MON), batch, ANNA), page(2, balance("CLBD", "24", MON), batch))
+    assert [it.batch_number for it in found.entries] == [1, 1, 0, 2, 2]

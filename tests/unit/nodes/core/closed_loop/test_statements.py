@@ -449,6 +449,30 @@ def test_a_moved_entry_that_fills_a_gap_in_place_of_an_equal_one_is_not_credited
     assert account.upload(replace(moved, opening_minor=30, closing_minor=60)) == "D"
 
 
+@pytest.mark.parametrize(
+    ("corrected", "difference_minor"),
+    [
+        (daily(5, 71, opening_minor=0), -12),
+        (daily(5, 71, entry("ben", 12), opening_minor=0), -12),
+        (daily(6, 72, opening_minor=12), 0),
+        (daily(6, 72, opening_minor=80), 68),
+    ],
+    ids=["an empty day", "an equal credit", "a skipped equal credit", "a skipped larger credit"],
+)
+def test_an_entry_that_reappears_after_the_correction_of_its_absence_is_not_credited(corrected, difference_minor):
+    (account := Account()).upload(MONDAY)
+    assert account.upload(corrected, difference_minor=difference_minor) in ("", "L")
+    entries = entry("anna", 12, 14), entry("anna", 13, 14)
+    later = daily(14, corrected.sequence_number + 1, *entries, opening_minor=corrected.closing_minor)
+    assert account.upload(later) == "DN"
+
+
+def test_a_correction_holds_no_repeated_top_up_after_90_days():
+    (account := Account()).upload(daily("2026-10-01", 70, replace(A, booking_date="2026-10-01")))
+    account.upload(daily("2026-10-05", 71, opening_minor=15), difference_minor=-5)
+    assert account.upload(daily(5, 72, A, opening_minor=15)) == "N"
+
+
 # -- batch bookings -------------------------------------------------------------
 
 

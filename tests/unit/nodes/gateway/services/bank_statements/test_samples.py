@@ -10,6 +10,9 @@ from lxml import etree
 from interbank.v1 import bank_statement_pb2 as pb
 from nodes.bank_statements.transfers import closing_part, request_import
 from nodes.bank_statements.upload import read_upload
+from nodes.core.closed_loop.real_account import RealAccount, add_days
+from nodes.core.closed_loop.skipped_days import find_skipped_days
+from nodes.core.closed_loop.statement_parts import Part
 from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.rpc.context import set_caller
@@ -58,3 +61,22 @@ async def test_a_real_statement_is_read_exactly_and_imported_if_need_be_with_a_c
         assert account.imported_through == closing.closing_date
         assert account.balance_minor == closing.closing_balance_minor
     assert not (await preview(correction)).has_news
+
+
+@pytest.mark.parametrize("file", FILES, ids=lambda file: file.name)
+@pytest.mark.parametrize("quiet_days", [0, 1, 2, 4, 30])
+def test_a_real_statement_skips_days_only_if_its_number_says_so(file, quiet_days):
+    [message] = read_upload([(file.name, file.read_bytes())]).parts[:1]
+    dates = {name: getattr(message, name) for name in ("closing_date", "previous_closing_date", "from_date")}
+    # Some samples have stray booking dates, so each is taken for the statement of its last day.
+    part = Part("", [], sequence_number=message.sequence_number, **dates)
+    through = add_days(min(part.days[0], part.from_date or part.days[0]), -1 - quiet_days)
+
+    def find(previous_number):
+        return find_skipped_days(RealAccount(IBAN, "", through, 0, through, 0, 0, previous_number, through), part)
+
+    if not part.sequence_number:
+        pytest.skip("a report has no number")
+    assert find(part.sequence_number - 1) is None
+    skipped = find(part.sequence_number - 2)
+    assert (skipped and skipped.first_date) == (add_days(through, 1) if quiet_days else None)
