@@ -57,6 +57,7 @@ class EventCode(StrEnum):
     INSPECTOR_EXITED = "inspector-exited"
     PROXY_EXITED = "proxy-exited"
     FILE_RECREATED = "file-recreated"
+    CONFINEMENT_OUTDATED = "confinement-outdated"
     APPLIED = "applied"
     NOT_APPLIED = "not-applied"
     ALERT = "alert"

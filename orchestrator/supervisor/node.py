@@ -19,7 +19,7 @@ from uuid import uuid4
 
 from nodes.common.errors import CommandError
 from nodes.common.failpoints import failpoint
-from nodes.common.platform import uptime_s
+from nodes.common.platform import identify_resolver_files, landlock_version, uptime_s
 from nodes.common.polling import until_tick_s
 from nodes.common.startup import STACK_SIGNAL
 from nodes.control.client import Message
@@ -128,6 +128,7 @@ class ManagedNode:
         # The rest describes the current process.
         self._process: ChildProcess | None = None
         self._copies = CredentialCopies({})
+        self._resolver_files: dict[str, tuple[int, int]] = {}
         self._instance = ""
         self._started_s = 0.0
         self._health = Health()
@@ -246,6 +247,20 @@ class ManagedNode:
         with suppress(OSError):  # On a full disk, for example, the next call tries again.
             self._copies.update()
 
+    def renew_confinement(self) -> None:
+        """Restart a confined process that can no longer resolve names. Call this regularly.
+
+        A process cannot extend its own rules, and a rule for all of /etc would show it other programs' keys.
+        """
+        if self._node.state is not ProcessState.RUNNING or not self.spec.copies:
+            return
+        replaced = dict(identify_resolver_files().items() - self._resolver_files.items())
+        if replaced and landlock_version():
+            text = f"restarting it, because it cannot read the new {' and '.join(sorted(replaced))}"
+            self._record(self.spec.name, EventCode.CONFINEMENT_OUTDATED, text)
+            self.stop()
+            self.start()
+
     def sample(self) -> None:
         """Measure the resource usage and trim the output file. Call this every few seconds."""
         self._usage = self._process.usage() if self._process else ProcessUsage()
@@ -340,6 +355,7 @@ class ManagedNode:
             failpoint("supervisor.spawn.before-exec")
             self._copies = CredentialCopies(self.spec.copies)
             self._copies.update()
+            self._resolver_files = identify_resolver_files()  # first, so that no later replacement is missed
             self._process = kind(
                 command, output=self._output, variables=self.spec.variables, reads_status=self.spec.reads_status
             )

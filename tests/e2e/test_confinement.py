@@ -2,16 +2,21 @@
 
 import json
 import os
+import shutil
 import ssl
+import subprocess
+import sys
 from contextlib import contextmanager
 
 import httpx
 import pytest
 
+from nodes.common.files import atomic_write
 from nodes.common.platform import landlock_version
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import reserve_port
-from tests.support.running_cluster import RunningCluster
+from tests.support import webhooks
+from tests.support.running_cluster import RunningCluster, environment
 from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
@@ -114,3 +119,51 @@ def test_a_cluster_of_release_3_0_gets_the_certificate_and_keeps_the_database_of
         cluster.run("up")
         assert database.stat().st_ino == inode
         assert log_in(cluster) == (303, 201)
+
+
+@pytest.mark.ci
+@pytest.mark.skipif(not landlock_version(), reason="the kernel has no Landlock")
+def test_webhooks_continue_after_the_resolvers_files_are_replaced_by_a_rename(tmp_path):
+    # The cluster sees this directory as /etc, in a mount namespace of its own. It asks no name server.
+    (etc := tmp_path / "etc").mkdir()
+    hosts = "127.0.0.1 localhost\n"
+    for name, text in {"hosts": hosts, "resolv.conf": "", "nsswitch.conf": "hosts: files\n"}.items():
+        (etc / name).write_text(text)
+    inside = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc && exec "$@"', etc]
+    if not shutil.which("unshare") or subprocess.run([*inside, "true"], check=False).returncode:
+        pytest.skip("needs the right to mount a file system")
+
+    def replace(name, text):
+        before = cluster.nodes()
+        atomic_write(etc / name, text.encode())
+
+        def has_restarted():
+            api = cluster.nodes()["api"]
+            return api.is_ready and api.pid != before["api"].pid
+
+        wait_until(has_restarted, "the API has new rules")
+        assert cluster.nodes()["gateway"].pid == before["gateway"].pid
+
+    def pay_and_await_webhook():
+        count = len(receiver.requests())
+        cluster.shell("alice", "pay bob@HDFC 1 from ICICI")
+        wait_until(lambda: len(receiver.requests()) > count, "the webhook arrives")
+
+    with (
+        RunningCluster(tmp_path / "cluster", is_web=True, has_sbi=False) as cluster,
+        webhooks.receiving(tmp_path / "received") as receiver,
+    ):
+        up = [*inside, sys.executable, "-m", "orchestrator", "up"]
+        subprocess.run(up, cwd=cluster.folder, env=environment(), check=True)
+        replace("hosts", f"{hosts}127.0.0.1 shop.example\n")
+        context = ssl.create_default_context(cafile=cluster.folder / "certs/ca/ca.crt")
+        with cluster.client("alice") as alice:
+            key = alice.create_api_key("shop", ["webhooks"], password="alice123")
+        headers = {"Authorization": f"Bearer {key.secret}"}
+        with httpx.Client(verify=context, trust_env=False, timeout=60, headers=headers) as client:
+            endpoint = {"url": f"http://shop.example:{receiver.port}"}
+            client.post(f"{cluster.api_url}/v1/webhook_endpoints", json=endpoint).raise_for_status()
+        pay_and_await_webhook()
+        replace("resolv.conf", "options ndots:1\n")
+        pay_and_await_webhook()
+        assert cluster.nodes()["api"].is_confined

@@ -35,6 +35,10 @@ def test_names_time_zones_and_the_systems_authorities_still_work(tmp_path):
     assert done.returncode == 0, done.stderr
 
 
+def test_the_rest_of_the_directory_of_the_resolvers_files_stays_closed(tmp_path):
+    assert "PermissionError" in run_confined(tmp_path, after="open('/etc/passwd')").stderr
+
+
 def test_a_cluster_inside_a_system_directory_stays_closed(tmp_path):
     (cluster := tmp_path / "srv/cluster").mkdir(parents=True)
     for path in (cluster / "key", tmp_path / "srv/library"):
