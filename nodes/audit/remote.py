@@ -125,6 +125,8 @@ def read_snapshot(
             for bank in (bank for bank in snapshot.banks if bank.bank not in absent):
                 with _noting_absence(bank.bank, absent):
                     ledgers.append(nodes[bank.bank].bank_records(spool, progress, has_outbox=bank.has_own_ledger))
+        if not (after and GATEWAY in after):
+            records = replace(records, file_errors=_check_derived_tables(gateway))
         position = LogPosition(snapshot.timeline)
         yield (
             replace(records, absent=dict(sorted(absent.items())), position=position, summaries=summaries),
@@ -216,6 +218,18 @@ def _fetch_summaries(gateway: NodeClient) -> Iterator[bytes]:
     with Progress("reading the gateway's sums") as progress:
         for page in page_summaries(fetch):
             yield msgpack.encode(page)
+            progress.advance()
+
+
+def _check_derived_tables(gateway: NodeClient) -> list[str]:
+    """Have the gateway check its derived tables, and return the errors in the first page that has any."""
+    with Progress("checking the gateway's indexes") as progress:
+        cursor = b""
+        while True:
+            response = gateway.read_state(pb.ReadSnapshotRequest(check_from=cursor))
+            if response.check_errors or not response.next_check_from:
+                return list(map(escape_unprintable, response.check_errors))
+            cursor = response.next_check_from
             progress.advance()
 
 

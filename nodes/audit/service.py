@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from cachetools import FIFOCache
-from msgspec import field
-from msgspec.msgpack import encode
+from msgspec import DecodeError, field
+from msgspec.msgpack import decode, encode
 from msgspec.structs import astuple
 
 from interbank.names import PeerKind
@@ -36,6 +36,7 @@ from nodes.core.users.webhooks import Endpoint, Truncation
 from nodes.core.validation import EPOCH_MAX
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import Aborted, PermissionDenied, Unimplemented, invalid_fields
+from nodes.storage.derived_check import FIRST_PAGE, Cursor, check_derived_page
 from nodes.storage.errors import DamagedPage
 from nodes.storage.interface import BankStore, GatewayStore, Store
 from nodes.storage.summaries import TurnoverKey
@@ -170,6 +171,8 @@ class GatewayAuditService(_AuditService[GatewayStore]):
         """Return a page of the records other than decisions, in their current state and not as of the snapshot."""
         if request.verify_from:
             return await self._verify(request.verify_from)
+        if request.HasField("check_from"):
+            return await self._check_derived(request.check_from)
         if request.HasField("summaries_after"):
             return await self._read_summaries(request.summaries_after)
         after = request.payouts_after
@@ -219,6 +222,21 @@ class GatewayAuditService(_AuditService[GatewayStore]):
         has_more = RECORDS_PAGE in map(len, astuple(page)) or len(page.windows) == _WINDOWS_PAGE
         has_more |= len(page.webhook_endpoints) == _ENDPOINTS_PAGE
         return pb.ReadSnapshotResponse(page=encode(page), next_start=rows.stop if has_more else 0)
+
+    async def _check_derived(self, encoded: bytes) -> pb.ReadSnapshotResponse:
+        try:
+            cursor: Cursor = decode(encoded, type=Cursor) if encoded else FIRST_PAGE
+        except (DecodeError, UnicodeDecodeError, RecursionError):
+            raise invalid_fields(("check_from", "must be empty, or the previous `next_check_from`")) from None
+
+        async def check(state: _NodeState[GatewayStore]) -> pb.ReadSnapshotResponse:
+            state.store.discard_cache()
+            errors, following = await check_derived_page(state.store, cursor)
+            return pb.ReadSnapshotResponse(
+                check_errors=errors, next_check_from=encode(following) if following else b""
+            )
+
+        return await self._query(check)
 
     async def _read_summaries(self, after: pb.TurnoverKey) -> pb.ReadSnapshotResponse:
         if "\0" in after.user + after.bank:  # PostgreSQL would reject the statement.

@@ -17,24 +17,27 @@ _ENDS_A_ROW = REQUEST_ENDINGS | ENDINGS | (MANDATE_ENDINGS - GATEWAY_ONLY)
 READ_TOTALS = "SELECT sums, checksum, (SELECT coalesce(max(sequence), 0) FROM decision) FROM totals"
 READ_WINDOWS = "SELECT entry, number, record FROM settlement_window ORDER BY entry, number"
 COUNT_WRONG_DUE_ROWS = f"""
+WITH chosen AS NOT MATERIALIZED (SELECT * FROM decision WHERE sequence > $1 AND sequence <= $2)
 SELECT count(*) FROM (
     SELECT 1 FROM (
         SELECT * FROM (
-            SELECT payment_id, payer, sequence, expires_at_us, payer_bank, payee_bank FROM decision
+            SELECT payment_id, payer, sequence, expires_at_us, payer_bank, payee_bank FROM chosen
             WHERE kind = {Kind.AUTHORIZATION} AND outcome = 2
-            UNION ALL SELECT payment_id, payer, sequence, expires_at_us, '', '' FROM decision
+            UNION ALL SELECT payment_id, payer, sequence, expires_at_us, '', '' FROM chosen
             WHERE kind = {Kind.REQUEST} AND outcome = 2 AND expires_at_us > 0
-            UNION ALL SELECT reference_id, reference_payer, sequence, 0, payer_bank, payee_bank FROM decision
+            UNION ALL SELECT reference_id, reference_payer, sequence, 0, payer_bank, payee_bank FROM chosen
             WHERE kind = {Kind.REVOCATION} AND outcome = 2
         ) AS original WHERE NOT EXISTS (
             SELECT 1 FROM decision WHERE reference_id = original.payment_id AND reference_payer = original.payer
                 AND outcome = 2 AND sequence > original.sequence AND kind IN {sql_list(_ENDS_A_ROW)}
         )
-        UNION ALL SELECT * FROM open_authorization
+        UNION ALL SELECT * FROM open_authorization WHERE sequence > $1 AND sequence <= $2
     ) AS either GROUP BY payment_id, payer, sequence, expires_at_us, payer_bank, payee_bank HAVING count(*) <> 2
 ) AS wrong
 """  # noqa: S608
-"""Counts the `DueRow` values that the decisions imply but the table lacks, and vice versa."""
+"""Counts the `DueRow` values with sequences in ($1, $2] that are implied but not stored, and vice versa."""
+ALL_SEQUENCES = -(2**63), 2**63 - 1
+WRONG_COUNTERS = "its table counters does not match the decisions"
 WRONG_DUE_ROWS = "its table open_authorization does not match the decisions"
 
 

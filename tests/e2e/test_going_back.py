@@ -90,16 +90,22 @@ def test_going_back_forgets_a_thiefs_transfers_and_leaves_the_start_to_the_admin
     assert balance_minor(campus) == 32100
 
 
-def test_the_weekly_check_finds_wrong_turnover_and_a_recovery_repairs_it(campus):
+@pytest.mark.parametrize(
+    ("statement", "culprit"),
+    [
+        ("INSERT INTO turnover VALUES (9, 'anna', 'UNI', 1, 1, 0, 10000, 1, 1)", "anna@UNI"),
+        ("INSERT INTO history VALUES ('stranger', 1, '[1]')", "stranger"),
+    ],
+    ids=["turnover", "history"],
+)
+def test_the_weekly_check_finds_a_wrong_derived_table_and_a_recovery_repairs_it(campus, statement, culprit):
     def warnings():
         return [warning["code"] for warning in campus.report("status")["coded_warnings"]]
 
     campus.run("down")
-    alter(
-        campus.folder / "state/gateway.db", "INSERT INTO turnover VALUES (9, 'anna', 'UNI', 1, 1, 0, 10000, 1, 1)"
-    )
+    alter(campus.folder / "state/gateway.db", statement)
     campus.up()
-    assert "anna@UNI" in campus.run("backup", "--full-audit", expect=1).stderr
+    assert culprit in campus.run("backup", "--full-audit", expect=1).stderr
     wait_until(lambda: "audit_failed" in warnings(), "the status warns")
     campus.run("down")
     assert campus.report("recover", "--yes")["recovered"] == ["gateway"]

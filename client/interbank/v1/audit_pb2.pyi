@@ -40,6 +40,7 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
     CREATE_FIELD_NUMBER: builtins.int
     SUMMARIES_AFTER_FIELD_NUMBER: builtins.int
     PAYOUTS_AFTER_FIELD_NUMBER: builtins.int
+    CHECK_FROM_FIELD_NUMBER: builtins.int
     snapshot_number: builtins.int
     """The number of a snapshot that was created with `retain_state`. A bank retains its three most recent such
     snapshots. The gateway ignores this field.
@@ -58,6 +59,11 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
     """If true, a bank first takes a snapshot of its own ledger, and retains it under `snapshot_number`, which the
     caller chooses at random. A recovery uses this while no gateway runs. The call fails with `FAILED_PRECONDITION`
     if a gateway is connected to the bank. The gateway ignores this field.
+    """
+    check_from: builtins.bytes
+    """If this is set, the gateway returns no state. Instead, it compares one page of its derived tables, such as the
+    users' histories, with its records. Pass an empty value at first, and then each `next_check_from`. Banks ignore
+    this field.
     """
     @property
     def summaries_after(self) -> Global___TurnoverKey:
@@ -81,9 +87,11 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
         create: builtins.bool = ...,
         summaries_after: Global___TurnoverKey | None = ...,
         payouts_after: Global___PayoutKeys | None = ...,
+        check_from: builtins.bytes | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payouts_after", b"payouts_after", "summaries_after", b"summaries_after"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["create", b"create", "include_passwords", b"include_passwords", "payouts_after", b"payouts_after", "snapshot_number", b"snapshot_number", "start", b"start", "summaries_after", b"summaries_after", "verify_from", b"verify_from"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_check_from", b"_check_from", "check_from", b"check_from", "payouts_after", b"payouts_after", "summaries_after", b"summaries_after"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_check_from", b"_check_from", "check_from", b"check_from", "create", b"create", "include_passwords", b"include_passwords", "payouts_after", b"payouts_after", "snapshot_number", b"snapshot_number", "start", b"start", "summaries_after", b"summaries_after", "verify_from", b"verify_from"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_check_from", b"_check_from"]) -> typing.Literal["check_from"] | None: ...
 
 Global___ReadSnapshotRequest: typing_extensions.TypeAlias = ReadSnapshotRequest
 
@@ -157,6 +165,8 @@ class ReadSnapshotResponse(google.protobuf.message.Message):
     DAMAGE_FIELD_NUMBER: builtins.int
     CREATED_FIELD_NUMBER: builtins.int
     PROOF_FIELD_NUMBER: builtins.int
+    CHECK_ERRORS_FIELD_NUMBER: builtins.int
+    NEXT_CHECK_FROM_FIELD_NUMBER: builtins.int
     page: builtins.bytes
     """The page, as a `nodes.audit.service.StatePage` encoded in MessagePack."""
     next_start: builtins.int
@@ -167,9 +177,15 @@ class ReadSnapshotResponse(google.protobuf.message.Message):
     """A description of the damage that the verification has found, or empty if it has found none."""
     proof: builtins.bytes
     """The bank's newest proof of the gateway's chain head, if the request has set `create`."""
+    next_check_from: builtins.bytes
+    """The value to pass as `check_from` to continue that check. It is empty if nothing is left to check."""
     @property
     def created(self) -> interbank.v1.bank_pb2.BankSnapshot:
         """The bank's new snapshot, if the request has set `create`."""
+
+    @property
+    def check_errors(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The differences that the gateway has found, if the request has set `check_from`."""
 
     def __init__(
         self,
@@ -180,9 +196,11 @@ class ReadSnapshotResponse(google.protobuf.message.Message):
         damage: builtins.str = ...,
         created: interbank.v1.bank_pb2.BankSnapshot | None = ...,
         proof: builtins.bytes = ...,
+        check_errors: collections.abc.Iterable[builtins.str] | None = ...,
+        next_check_from: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["created", b"created"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["created", b"created", "damage", b"damage", "next_start", b"next_start", "next_verify_from", b"next_verify_from", "page", b"page", "proof", b"proof"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["check_errors", b"check_errors", "created", b"created", "damage", b"damage", "next_check_from", b"next_check_from", "next_start", b"next_start", "next_verify_from", b"next_verify_from", "page", b"page", "proof", b"proof"]) -> None: ...
 
 Global___ReadSnapshotResponse: typing_extensions.TypeAlias = ReadSnapshotResponse
 

@@ -13,11 +13,13 @@ from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from typing import cast
 
 import apsw
-from msgspec import json
+from msgspec import DecodeError, json
 
 from nodes.core.models import Decision, Outcome
+from nodes.storage.kind_conditions import IS_SHOWN
 from nodes.storage.sqlite.tables import DECISION, insert_rows
 
 _MERGE_THRESHOLD = 25_000
@@ -40,6 +42,18 @@ SELECT count(*) FROM history_progress AS progress WHERE sequence > 0 AND NOT EXI
     )
 )
 """
+IS_LISTED_RIGHTLY = f"""
+(user = ordered_by OR user IN (payer, payee) AND outcome = 2 AND {IS_SHOWN})
+AND (key > 0 OR value = first_sequence)
+"""
+"""The condition for one sequence of a row, after ``json_each`` and a join with its decision."""
+_ROWS_PER_CHECK = 100
+_NEXT_ROWS = "SELECT * FROM history WHERE (user, first_sequence) > (?, ?) ORDER BY user, first_sequence LIMIT ?"
+_FIND_WRONG_USER = f"""
+SELECT user FROM ({_NEXT_ROWS}), json_each(sequences) LEFT JOIN decision ON sequence = value
+WHERE ({IS_LISTED_RIGHTLY}) IS NOT TRUE LIMIT 1
+"""  # noqa: S608
+_UNREADABLE = "the payment history index contains a row that cannot be read"
 
 _Take = Callable[[Sequence[int], int, int], Sequence[int]]
 _encode = json.Encoder().encode
@@ -54,8 +68,8 @@ class HistoryIndex:
         self._buffer = defaultdict[str, list[int]](list)
         self._merging: dict[str, list[int]] = {}
         self._buffered_after: int = connection.execute("SELECT sequence FROM history_progress LIMIT 1").get
-        self._add_to_buffer(
-            DECISION.select(connection, "WHERE sequence > ? ORDER BY sequence", self._buffered_after)
+        _add_by_user(
+            self._buffer, DECISION.select(connection, "WHERE sequence > ? ORDER BY sequence", self._buffered_after)
         )
 
     def add(self, decisions: Sequence[Decision]) -> None:
@@ -63,7 +77,7 @@ class HistoryIndex:
 
         Call this inside the database transaction that inserts the decisions.
         """
-        self._add_to_buffer(decisions)
+        _add_by_user(self._buffer, decisions)
         if not self._merging and decisions[-1].sequence - self._buffered_after >= _MERGE_THRESHOLD:
             # In reverse, because a dict pops its last item in constant time.
             self._merging = {user: self._buffer[user] for user in sorted(self._buffer, reverse=True)}
@@ -87,6 +101,30 @@ class HistoryIndex:
         """Like `sequences`, but the first ``limit`` above ``after``, oldest first."""
         return sorted(self._find(_STORED_AFTER, _first_above, user, after, limit))[:limit]
 
+    def check_listed(self, decisions: Sequence[Decision]) -> list[str]:
+        """Return an error if one of these consecutive decisions is missing from a history that should list it."""
+        expected = defaultdict[str, list[int]](list)
+        _add_by_user(expected, decisions)
+        try:
+            for user, sequences in expected.items():
+                if self.sequences_after(user, decisions[0].sequence - 1, len(sequences)) != sequences:
+                    return [f"the payment history index does not match the decisions of {user}"]
+        except DecodeError:
+            return [_UNREADABLE]
+        return []
+
+    def check_rows(self, after: tuple[str, int]) -> tuple[list[str], tuple[str, int] | None]:
+        """Look for strangers' decisions in the rows after a key. Also return the last key, or None at the end."""
+        values = *after, _ROWS_PER_CHECK
+        keys = self._connection.execute(f"SELECT user, first_sequence FROM ({_NEXT_ROWS})", values).fetchall()  # noqa: S608
+        try:
+            user = self._connection.execute(_FIND_WRONG_USER, values).get
+        except apsw.SQLError:  # The row is not JSON.
+            return [_UNREADABLE], None
+        if user is not None:
+            return [f"the payment history index lists a wrong decision for {user}"], None
+        return [], cast("tuple[str, int]", max(keys)) if keys else None
+
     def _find(self, query: str, take: _Take, user: str, bound: int, limit: int) -> set[int]:
         found: set[int] = set()
         with closing(self._connection.execute(query, (user, bound))) as rows:
@@ -97,19 +135,6 @@ class HistoryIndex:
         for buffer in (self._merging, self._buffer):
             found.update(take(buffer.get(user, ()), bound, limit))
         return found
-
-    def _add_to_buffer(self, decisions: Sequence[Decision]) -> None:
-        buffer, committed = self._buffer, Outcome.COMMITTED
-        for decision in decisions:
-            transaction = decision.transaction
-            if transaction.other_initiator:
-                parties = {transaction.other_initiator, transaction.payer, transaction.payee}
-                for user in filter(decision.is_visible_to, parties):
-                    buffer[user].append(decision.sequence)
-                continue
-            buffer[transaction.payer].append(decision.sequence)
-            if decision.outcome is committed and transaction.payee != transaction.payer:
-                buffer[transaction.payee].append(decision.sequence)
 
     def _merge(self, count: int) -> None:
         """Write at least ``count`` sequences. A merge that a restart interrupted has left rows, which grow."""
@@ -123,6 +148,20 @@ class HistoryIndex:
         insert_rows(self._connection, "INSERT OR REPLACE INTO history (user, first_sequence, sequences)", rows)
         if not self._merging:
             self._connection.execute("UPDATE history_progress SET sequence = ?", (self._buffered_after,))
+
+
+def _add_by_user(buffer: defaultdict[str, list[int]], decisions: Sequence[Decision]) -> None:
+    committed = Outcome.COMMITTED
+    for decision in decisions:
+        transaction = decision.transaction
+        if transaction.other_initiator:
+            parties = {transaction.other_initiator, transaction.payer, transaction.payee}
+            for user in filter(decision.is_visible_to, parties):
+                buffer[user].append(decision.sequence)
+            continue
+        buffer[transaction.payer].append(decision.sequence)
+        if decision.outcome is committed and transaction.payee != transaction.payer:
+            buffer[transaction.payee].append(decision.sequence)
 
 
 def _last_below(sequences: Sequence[int], before: int, limit: int) -> Sequence[int]:

@@ -8,17 +8,21 @@ start-up, a node runs the checks that fit into a quarter of a second. An audit o
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import apsw
 
 from interbank.blocking import run_without_loop
 from nodes.common.progress import Progress
-from nodes.storage.gateway_rows import COUNT_WRONG_DUE_ROWS, WRONG_DUE_ROWS
+from nodes.storage.columns import Row
+from nodes.storage.gateway_rows import ALL_SEQUENCES, COUNT_WRONG_DUE_ROWS, WRONG_DUE_ROWS
 from nodes.storage.kind_conditions import IS_SHOWN
 from nodes.storage.search.writer import check_index
 from nodes.storage.sqlite.checksums import committed_frames, verify_pages, verify_wal
+from nodes.storage.sqlite.history_index import IS_LISTED_RIGHTLY
 from nodes.storage.sqlite.schema import Schema, check_schema
 from nodes.storage.sqlite.tables import read_search_tables
+from nodes.storage.user_index_check import check_user_indexes
 
 _FULL_CHECK_PAGES_MAX = 3_000
 """A database of up to this many pages (12 MB, about 90,000 payments) is checked completely at start-up."""
@@ -36,8 +40,7 @@ SELECT coalesce(sum(outcome = 2), 0), coalesce(sum(outcome = 3), 0), coalesce(ma
 _COMPARE_HISTORY_INDEX = f"""
 WITH progress (until) AS (SELECT max(sequence) FROM history_progress), listed AS (
     SELECT sequence, CASE user WHEN ordered_by THEN 0 WHEN payer THEN 1 ELSE 2 END AS role,
-        (user = ordered_by OR user IN (payer, payee) AND outcome = 2 AND {IS_SHOWN})
-        AND (key > 0 OR value = first_sequence) AS is_right
+        {IS_LISTED_RIGHTLY} AS is_right
     FROM history, json_each(sequences) LEFT JOIN decision ON sequence = value
 )
 SELECT
@@ -126,9 +129,13 @@ def check_derived_tables(connection: apsw.Connection) -> list[str]:
     missing, wrong = connection.execute(_COMPARE_HISTORY_INDEX).get
     if missing or wrong:
         errors.append(f"the payment history index is missing {missing} rows and contains {wrong} incorrect rows")
-    if connection.execute(COUNT_WRONG_DUE_ROWS).get:
+    if connection.execute(COUNT_WRONG_DUE_ROWS.replace("$", "?"), ALL_SEQUENCES).get:
         errors.append(WRONG_DUE_ROWS)
-    return errors
+
+    async def query(statement: str, *values: Any) -> list[Row]:
+        return connection.execute(statement.replace("$", "?"), values).fetchall()
+
+    return errors + run_without_loop(check_user_indexes(query))
 
 
 def check_search_index(connection: apsw.Connection) -> list[str]:
