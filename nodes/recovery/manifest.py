@@ -20,6 +20,7 @@ from typing import BinaryIO, NamedTuple
 
 from msgspec import DecodeError, Raw, Struct, json
 
+from interbank import __version__
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import AuditReport, MoneyTotals
 from nodes.common.clock import clock
@@ -99,6 +100,8 @@ class Manifest(Struct, frozen=True):
     """One more than the highest number of the backups that existed beside this one when it was taken."""
     audited_at_us: int = 0
     """When a backup last audited all records, or 0 if that audit lacked a bank or preceded release 3.1."""
+    release: str = ""
+    """The release that took the backup, or an empty string if it preceded 4.0."""
 
     def is_full_audit_due(self, now_us: int) -> bool:
         """Return whether the last full audit is about a week old, or lies in the future."""
@@ -239,7 +242,16 @@ def write_manifest(  # noqa: PLR0913 - the fields of a manifest
     if previous and not is_audited:
         audited_at_us = previous.manifest.audited_at_us
     manifest = Manifest(
-        now_us, Contents.of(report), heads, files, cluster_id, fingerprint(key), timeline, number, audited_at_us
+        now_us,
+        Contents.of(report),
+        heads,
+        files,
+        cluster_id,
+        fingerprint(key),
+        timeline,
+        number,
+        audited_at_us,
+        __version__,
     )
     content = json.encode(manifest)
     envelope = _Envelope(_FORMAT, _KIND, sha256(content).hexdigest(), Raw(content), _sign(key, content))

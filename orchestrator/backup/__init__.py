@@ -14,6 +14,7 @@ rehearsal        rehearses with the scheduled backups, and records the result fo
 recover_bank     runs `cluster recover BANK` while the other banks pay, and readmits that bank
 keys             finds and installs the saved keys
 configuration    fills a new machine's directory from a backup and the saved keys
+newest_settings  chooses between the backup's cluster.yaml and the one that was applied last
 moving           finds and retires the SQLite file of a node that moves to PostgreSQL
 outbox           takes the shell's outbox from a backup
 report           words the plan and the result of a recovery

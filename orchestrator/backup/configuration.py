@@ -13,9 +13,10 @@ from nodes.recovery.manifest import Backup
 from nodes.security.revocation_list import encode_revocations
 from nodes.security.trust_record import TrustRecord, read_trust_records
 from orchestrator.backup.keys import Keys, install_hmac_keys, learn_logged_revocations, update_certificates
+from orchestrator.backup.newest_settings import choose_settings
 from orchestrator.config.alert_urls import read_alert_urls
 from orchestrator.config.cluster_yaml import load_config
-from orchestrator.config.paths import ClusterFolder, is_unedited_template
+from orchestrator.config.paths import ClusterFolder, has_content, is_unedited_template
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_users
 from orchestrator.pki.certificates import list_leaves
@@ -34,7 +35,7 @@ class Filled(NamedTuple):
     notes: list[str]
     """Sentences to show to the operator."""
     is_from_backup: bool
-    """Whether the configuration came from the backup, so that it lacks the changes made since."""
+    """Whether the configuration came from the backup or the commit log, so that it may lack later changes."""
 
 
 def copy_configuration(config: ClusterConfig, target: ClusterFolder) -> None:
@@ -69,7 +70,7 @@ def fill_directory(
     """Give ``folder`` the configuration and the keys that it lacks. The caller holds the cluster's lock.
 
     A directory that has its CA receives only lost HMAC keys and later revocations. Any other receives certs/ and,
-    unless it contains databases, the backup's users file and cluster.yaml. A cluster.yaml that the operator has
+    unless it contains databases, the newest users file and cluster.yaml. A cluster.yaml that the operator has
     provided is kept. The marker ``folder.restoring`` then blocks `cluster up` until the caller deletes it.
 
     - ``unauthenticated`` allows new keys in place of lost ones.
@@ -89,11 +90,14 @@ def fill_directory(
     scratch = target.state / "configuration.part"
     source, staged = (ClusterFolder(scratch / name, folder.config_name) for name in ("backup", "staged"))
     shutil.rmtree(scratch, ignore_errors=True)
+    notes = []
     try:
         target.state.mkdir(mode=0o700, parents=True, exist_ok=True)
         if backup:
-            _copy_verified(backup, source)
-        notes = list(_stage_settings(folder, source, staged, is_new=is_new))
+            if is_new:
+                notes += _copy_settings(folder, backup, keys, source)
+            _copy_certificates(backup, source)
+        notes += _stage_settings(folder, source, staged, is_new=is_new)
         config = load_config(staged.config)
         notes += _stage_keys(folder, source, config, keys, unauthenticated=unauthenticated)
         atomic_write(target.restoring, _WITH_CONFIGURATION if is_new and backup else b"")
@@ -103,13 +107,28 @@ def fill_directory(
     return Filled(load_config(target.config), notes, is_new and backup is not None)
 
 
-def _copy_verified(backup: Backup, copy: ClusterFolder) -> None:
-    atomic_write(copy.config, backup.read(copy.config_name))
-    users = copy.relative(load_config(copy.config).users)
+def _copy_settings(folder: ClusterFolder, backup: Backup, keys: Keys, copy: ClusterFolder) -> list[str]:
+    """Write the newest cluster.yaml and users file into ``copy``, and return notes for the operator."""
+    settings, source, notes = choose_settings(folder, backup, keys.backup)
+    atomic_write(copy.config, settings.config)
+    config = load_config(copy.config)
+    logs = [log.folder for log in config.commit_logs(folder)]
+    if source and source.parent != folder.state and not (folder.config.exists() or any(map(has_content, logs))):
+        raise CommandError(
+            f"the commit log was moved after the backup: copy {source.parent.parent} to"
+            f" {folder.root / config.gateway.commit_log}, and repeat this command"
+        )
+    if name := copy.relative(config.users):
+        if settings.users is not None:
+            atomic_write(config.users, settings.users)
+        elif backup.has(str(name)):
+            atomic_write(config.users, backup.read(str(name)))
+    return notes
+
+
+def _copy_certificates(backup: Backup, copy: ClusterFolder) -> None:
     names = map(Path, backup.manifest.files)
-    _write(
-        copy, {name: backup.read(str(name)) for name in names if name == users or RELATIVE.certs in name.parents}
-    )
+    _write(copy, {name: backup.read(str(name)) for name in names if RELATIVE.certs in name.parents})
 
 
 def _stage_settings(

@@ -19,12 +19,14 @@ from nodes.recovery.options import RecoveryOptions
 from nodes.recovery.roll_forward import RecoveryOrder
 from orchestrator.admin.storage.disks import list_backup_directories
 from orchestrator.backup.keys import Keys, find_keys
+from orchestrator.backup.newest_settings import choose_settings
 from orchestrator.backup.restic import Restic
 from orchestrator.backup.salvage import Salvage
 from orchestrator.backup.ship import identify_address
 from orchestrator.backup.take import NAME_FORMAT
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import (
+    APPLIED_SETTINGS,
     BACKUP_NAME_PATTERN,
     COMMIT_LOG,
     ClusterFolder,
@@ -82,6 +84,8 @@ def download(folder: ClusterFolder, keys: Keys, options: RecoveryOptions) -> Sal
                 options.announce(f"{target} already contains a commit log, which is used instead of the download.")
             else:
                 _install_log(source, target, folder)
+        if (settings := site.state / APPLIED_SETTINGS).exists():  # The backup may name another place for the log.
+            settings.replace(folder.state / APPLIED_SETTINGS)
         repository = identify_address(read_address(site.offsite_keys))
         record = replace(read_shipments(folder), repository=repository)
         if salvage.damage:  # With all shares of the data due, the warning lasts until every share has been read.
@@ -149,10 +153,13 @@ def _fetch(folder: ClusterFolder, keys: Keys, options: RecoveryOptions, site: Cl
     """Give ``site`` the newest snapshots, and the cluster.yaml that the recovery will use."""
     unpack_keys(keys, site)
     salvage = Salvage(Restic(site.offsite_keys, site.shipment_cache), keys, options)
-    # The configuration decides where files are written, so it must come from an authenticated backup.
+    # The configuration decides where files are written, so it must be authenticated.
     backup = fetch_newest(salvage, keys, options, site)
     is_provided = folder.config.exists() and not is_unedited_template(folder.config)
-    atomic_write(site.config, folder.config.read_bytes() if is_provided else backup.read(folder.config_name))
+    settings, source, _ = choose_settings(folder, backup, keys.backup, (site.root / COMMIT_LOG).iterdir())
+    atomic_write(site.config, folder.config.read_bytes() if is_provided else settings.config)
+    if source:
+        atomic_write(site.state / APPLIED_SETTINGS, source.read_bytes())
     return salvage
 
 

@@ -171,7 +171,8 @@ def _describe_consequences(result: RecoveryResult) -> Iterator[str]:
         yield from _describe_dropped(result.dropped)
     if result.gateway or result.step_back:
         yield "All users must log in again, and every unused activation link is void."
-        yield f"  To replace a link, run `cluster user invite NAME`, or {_RENEW}."
+        yield "  If the cluster sends mail, it mails the unused invitations again when it starts."
+        yield f"  To replace any other link, run `cluster user invite NAME`, or {_RENEW}."
     if result.step_back:
         yield from _describe_step_back(result.step_back)
     if result.gateway:

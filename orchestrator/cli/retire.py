@@ -47,6 +47,7 @@ def retire(
     """
     from interbank.names import normalize_bank
     from interbank.v1.admin_pb2 import RetireBankRequest
+    from orchestrator.admin.registry.apply import note_applied
     from orchestrator.admin.retire import retire_bank
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.config.topology import delivery_hint
@@ -84,6 +85,7 @@ def retire(
             lines.append(f"Remove the bank's service, {delivery_hint(config.deployment)}.")
         elif any(member.node == bank for member in config.remote_members):
             lines.append("Stop the bank's processes on the other hosts.")
+        lines += note_applied(load_config(folder.config))
         lines.append("Take a new backup with `cluster backup`.")
     print_result(
         output,

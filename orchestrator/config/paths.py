@@ -23,6 +23,8 @@ PROXY = "proxy"
 """The name of Envoy's certificate."""
 BACKUP_NAME_PATTERN = "????-??-??T??-??-??Z"
 """Matches the default name of a backup. A backup with any other name is never deleted."""
+APPLIED_SETTINGS = "settings"
+"""The name of the file that `orchestrator.config.applied_settings` describes."""
 COMMIT_LOG = "commit-log"
 """The default directory for the gateway's commit logs."""
 SANDBOX_MARKER = ".sandbox"
@@ -490,6 +492,11 @@ class ClusterFolder:
     def deployment_marker(self) -> Path:
         """The file in which an export records the `Deployment`."""
         return self.state / "deployment.json"
+
+    @property
+    def exported_config(self) -> Path:
+        """In an operator's directory, cluster.yaml as it was last exported to that directory or applied there."""
+        return self.state / "exported.yaml"
 
     def read_deployment(self) -> Deployment | None:
         """Return the deployment that runs the nodes.

@@ -18,7 +18,7 @@ def describe_exposure(config: "ClusterConfig", *, is_export: bool = False) -> st
     """Return why a cluster counts as exposed, as a clause for an error message, or "" if it is not exposed."""
     if config.exposures:
         return f"other hosts can log in ({config.exposures[0]})"
-    return "it is exported" if is_export or config.deployment else ""
+    return "it is exported" if is_export or config.is_exported else ""
 
 
 def refuse_test_settings(config: "ClusterConfig", *, is_export: bool = False) -> None:

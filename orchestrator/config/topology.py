@@ -105,6 +105,11 @@ class ClusterConfig(ClusterSettings):
         return self._deployment
 
     @property
+    def is_exported(self) -> bool:
+        """Whether a platform such as systemd runs the nodes, and not a supervisor here or on another host."""
+        return self.deployment is not None and self.deployment.target != "supervisor"
+
+    @property
     def is_operator_copy(self) -> bool:
         """Whether this directory was written by `cluster export operator`."""
         return self.deployment is not None and self.deployment.is_operator_copy

@@ -97,6 +97,10 @@ def export_operator(config: ClusterConfig, target: Path, *, with_ca_key: bool = 
     export.certs.mkdir(mode=0o700, exist_ok=True)
     for path, content in {**files, export.config: source.config.read_bytes()}.items():
         atomic_write(path, content)
+    if config.is_exported:  # A deployment may get its first settings from this directory.
+        export.exported_config.unlink(missing_ok=True)
+    else:
+        atomic_write(export.exported_config, export.config.read_bytes())
     if with_ca_key:
         copy_record(source, export)
 

@@ -24,11 +24,12 @@ from nodes.recovery.options import RecoveryOptions
 from nodes.recovery.result import RecoveryResult
 from orchestrator.backup.download import unpack_keys
 from orchestrator.backup.keys import Keys
+from orchestrator.backup.newest_settings import choose_settings
 from orchestrator.backup.recover_cluster import recover_cluster
 from orchestrator.backup.report import describe_plan
-from orchestrator.backup.restic import BACKUP, TRANSFER_TIMEOUT_S, Restic, ResticFailed, Snapshot
+from orchestrator.backup.restic import BACKUP, LOG, TRANSFER_TIMEOUT_S, Restic, ResticFailed, Snapshot, find_newest
 from orchestrator.config.cluster_yaml import load_config, parse_config
-from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.paths import APPLIED_SETTINGS, COMMIT_LOG, ClusterFolder
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.pki.key_file import RELATIVE
 from orchestrator.pki.offsite_keys import REPOSITORY
@@ -49,7 +50,7 @@ class Preview(NamedTuple):
 
 
 def preview(folder: ClusterFolder, keys: Keys, manifests: bytes | None) -> Preview:
-    """Read cluster.yaml from the newest authentic backup, without its databases. Raises `CommandError`.
+    """Find the newest authentic cluster.yaml, without fetching any database. Raises `CommandError`.
 
     ``manifests`` is a tar archive of the backups that the administrator has named, without their databases.
     """
@@ -73,7 +74,12 @@ def preview(folder: ClusterFolder, keys: Keys, manifests: bytes | None) -> Previ
                 f"no backup was found that these keys can authenticate{cause}: use the newest key file, or pass"
                 " a directory of backups with --backup"
             )
-        text = backups[0].read(folder.config_name)
+        logs = site.root / COMMIT_LOG
+        if newest_log := find_newest(snapshots, LOG):
+            with suppress(ResticFailed):
+                options = "--no-lock", f"--target={logs}", f"--include=/*/{APPLIED_SETTINGS}"
+                restic.run("restore", newest_log.id, *options, timeout_s=TRANSFER_TIMEOUT_S)
+        text = choose_settings(folder, backups[0], keys.backup, logs.glob("*")).settings.config
     config = (
         load_config(folder.config) if folder.config.exists() else parse_config(decode_text(text), folder.config)
     )

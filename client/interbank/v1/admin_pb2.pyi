@@ -858,6 +858,7 @@ class ApplyBanksRequest(google.protobuf.message.Message):
     PROVIDERS_FIELD_NUMBER: builtins.int
     SECOND_APPROVER_FIELD_NUMBER: builtins.int
     TRUST_ADDRESSES_FIELD_NUMBER: builtins.int
+    KEEP_BANK_ADDRESSES_FIELD_NUMBER: builtins.int
     currency: builtins.str
     """The currency of all amounts, as an ISO 4217 code such as `INR`. It must match the currency that the gateway
     was started with, and cannot change once accounts exist.
@@ -877,6 +878,10 @@ class ApplyBanksRequest(google.protobuf.message.Message):
     trust_addresses: builtins.bool
     """If true, the email addresses that users already have become credentials. A gateway that is newly started with
     a mail server mails no link until then, unless there are no such addresses.
+    """
+    keep_bank_addresses: builtins.bool
+    """If true, a bank that is already admitted keeps its `addresses`. A caller on another host sets this, because only
+    the supervisor that starts the banks knows where the gateway reaches them.
     """
     @property
     def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___DeclaredBank]:
@@ -901,9 +906,10 @@ class ApplyBanksRequest(google.protobuf.message.Message):
         providers: collections.abc.Iterable[Global___DeclaredProvider] | None = ...,
         second_approver: builtins.bool | None = ...,
         trust_addresses: builtins.bool = ...,
+        keep_bank_addresses: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_second_approver", b"_second_approver", "second_approver", b"second_approver"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_second_approver", b"_second_approver", "actor", b"actor", "banks", b"banks", "currency", b"currency", "dry_run", b"dry_run", "providers", b"providers", "second_approver", b"second_approver", "start_id", b"start_id", "trust_addresses", b"trust_addresses"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_second_approver", b"_second_approver", "actor", b"actor", "banks", b"banks", "currency", b"currency", "dry_run", b"dry_run", "keep_bank_addresses", b"keep_bank_addresses", "providers", b"providers", "second_approver", b"second_approver", "start_id", b"start_id", "trust_addresses", b"trust_addresses"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_second_approver", b"_second_approver"]) -> typing.Literal["second_approver"] | None: ...
 
 Global___ApplyBanksRequest: typing_extensions.TypeAlias = ApplyBanksRequest

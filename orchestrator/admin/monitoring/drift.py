@@ -9,7 +9,7 @@ from contextlib import suppress
 from nodes.control.client import Nodes, SupervisorNotRunning, fetch_supervisor
 from nodes.telemetry.warning_codes import NodeWarning, WarningCode
 from orchestrator.admin.client import connect_gateway
-from orchestrator.admin.registry.apply import declare_settings
+from orchestrator.admin.registry.apply import declare_settings, list_changed_elsewhere
 from orchestrator.config.passkey_hosts import check_passkey_hosts
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.supervisor.lifecycle.planner import addable_banks, cluster_settings
@@ -32,11 +32,15 @@ def check_applied_settings(config: ClusterConfig) -> Iterator[NodeWarning]:
     """
     with connect_gateway(config) as gateway:
         response = gateway.apply_banks(declare_settings(config, "supervisor"))
+        outdated = list_changed_elsewhere(config, gateway) if response.changes else set()
     incident = "follow `docs/how-to/incident-response.md#the-operators-key`"
     for change in response.changes:
+        remedy = f"run `cluster apply --add-only` if you have edited that file, and otherwise {incident}"
+        if change.name in outdated:
+            remedy = "run `cluster status` in the cluster's own directory, and repeat `cluster export operator`"
         text = (
             f"its settings differ from cluster.yaml for {change.name} (an apply would log {change.description!r}):"
-            f" run `cluster apply --add-only` if you have edited that file, and otherwise {incident}"
+            f" {remedy}"
         )
         yield NodeWarning(WarningCode.SETTINGS_DIFFER, text, change.name)
     for name in sorted(config.banks.keys() & response.retired_banks):

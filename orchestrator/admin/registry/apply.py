@@ -19,9 +19,11 @@ from msgspec.structs import asdict
 from interbank import OutcomeUnknown, Unavailable
 from interbank.deadlines import deadlines
 from interbank.money import format_money, parse_amount
+from interbank.sanitize import decode_text
 from interbank.v1 import access_pb2
 from interbank.v1 import admin_pb2 as pb
-from nodes.common.errors import CommandError
+from nodes.common.errors import CommandError, ConfigError
+from nodes.common.files import atomic_write
 from nodes.common.waiting import Deadline, backoff_s
 from nodes.control.client import SupervisorNotRunning, SupervisorTimeout, fetch_nodes, send_command, wait_for_nodes
 from nodes.core.users.providers import STAFF
@@ -30,11 +32,14 @@ from orchestrator.admin.client import AdminClient, connect_gateway, connect_memb
 from orchestrator.admin.registry import demo_passwords
 from orchestrator.admin.registry.providers import declare_provider
 from orchestrator.admin.registry.users import list_users
+from orchestrator.config.applied_settings import record_settings
+from orchestrator.config.cluster_yaml import load_config, parse_config
 from orchestrator.config.safeguards import refuse_test_settings, require_choices
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import find_demo_passwords, parse_declared
 from orchestrator.config.users_json import read_users_file
 from orchestrator.output.formats import summarize_names
+from orchestrator.pki.hmac_keys import read_hmac_key
 from orchestrator.supervisor.lifecycle.example_ledger import link_new_accounts
 from orchestrator.supervisor.lifecycle.planner import bank_addresses
 
@@ -90,6 +95,7 @@ def apply_declarations(
     users = Applied([], [])
     with connect_gateway(config) as gateway:
         response = gateway.apply_banks(banks)
+        _refuse_outdated_copy(config, gateway, response)
         if reused := ", ".join(name for name in starting if name in response.retired_banks):
             raise CommandError(
                 f"a retired bank's name cannot be used again: list {reused} under `retired_banks` in"
@@ -113,11 +119,26 @@ def apply_declarations(
             banks.dry_run = False
             response = gateway.apply_banks(banks)
             banks.dry_run = True
+            notes += note_applied(config)
             with suppress(SupervisorNotRunning, SupervisorTimeout, CommandError):  # It would notice a bit later.
                 send_command(config.folder.control_socket, {"do": "applied"})
         notes += response.notes if dry_run else _wait_for_accounts(gateway, banks)
     applied = Applied([*users.changes, *response.changes], notes + users.notes, users.unapplied)
     return applied._replace(untrusted_addresses=response.untrusted_addresses)
+
+
+def note_applied(config: ClusterConfig) -> list[str]:
+    """Keep a copy of the files that have just taken effect, and return a note if that has failed."""
+    folder = config.folder
+    try:
+        load_config(folder.config)  # A copy of an unfinished edit would prevent a recovery.
+        if folder.exported_config.exists():
+            atomic_write(folder.exported_config, folder.config.read_bytes())
+        elif not config.deployment and (key := read_hmac_key(folder, folder.backup_key)):
+            record_settings(config, key)
+    except (ConfigError, OSError) as error:
+        return [f"no copy of these settings could be kept for a recovery ({error}): run `cluster backup`"]
+    return []
 
 
 def trust_addresses(config: ClusterConfig, actor: str) -> list[pb.AppliedChange]:
@@ -143,9 +164,29 @@ def declare_settings(config: ClusterConfig, actor: str, starting: Collection[str
         ],
         currency=config.currency,
         second_approver=config.second_approver,
+        keep_bank_addresses=config.is_operator_copy and not config.is_exported,
         actor=actor,
         dry_run=True,
     )
+
+
+def list_changed_elsewhere(config: ClusterConfig, gateway: AdminClient) -> set[str]:
+    """Return the settings that the gateway no longer has as this operator's directory last knew them."""
+    if not config.folder.exported_config.exists():
+        return set()
+    known = parse_config(decode_text(config.folder.exported_config.read_bytes()), config.folder.config)
+    return {change.name for change in gateway.apply_banks(declare_settings(known, "operator")).changes}
+
+
+def _refuse_outdated_copy(config: ClusterConfig, gateway: AdminClient, plan: pb.ApplyBanksResponse) -> None:
+    """Keep an operator's directory from undoing what was applied at the cluster's own directory since."""
+    if not plan.changes:
+        return
+    if outdated := list_changed_elsewhere(config, gateway) & {change.name for change in plan.changes}:
+        raise CommandError(
+            f"nothing was applied, because the settings for {', '.join(sorted(outdated))} have changed since this"
+            " directory was exported: repeat `cluster export operator`, and then your edits"
+        )
 
 
 def _refuse_demo_passwords_in_force(config: ClusterConfig) -> None:

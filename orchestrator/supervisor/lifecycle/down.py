@@ -29,13 +29,13 @@ _LOGS = (
     rf"({_PROCESS}(\.audit)?\.log|audit\.log|transactions\.json|.+\.stderr)(\.(set-aside-)?\d+)?(\.zst)?"
     rf"|{_DROPPED}|(gateway|api|console)(-\d+)?|commit-log\.head|has-served|last-backup|backup-directories\.json"
 )
-_COMMIT_LOG = r"\d+\.log(\.\d+)?(\.zst)?|head|owner|revocations|set-aside-\d+"
+_COMMIT_LOG = r"\d+\.log(\.\d+)?(\.zst)?|head|owner|revocations|settings|set-aside-\d+"
 _DATABASE = r"\.db(\.(before-recovery-\d+|recovering|migrated|damaged|lock|.+\.delivering))*(-wal|-shm|-journal)?"
 _STATE = (
     rf"{_PROCESS}({_DATABASE}|\.certs|\.url|\.from-backup|\.maintenance\.lock|-ledger)|postgres|failpoints"
     r"|(up|supervisor|backup)\.lock|control\.sock|(links|deployment|backup-place|.+\.job)\.json|passkey-hosts"
     r"|shipment\.lock|shipments\.json|restic-cache|download\.part|(alerts|(disk|backup)-history)\.json"
-    r"|(audit|rehearsal)\.result\.json|rehearsal"
+    r"|(audit|rehearsal)\.result\.json|rehearsal|settings"
     rf"|control\.token|api|{_PROCESS}\.credentials"
     rf"|{_DROPPED}|shell_history|unfinished|shop\.sqlite(-\w+)?"
     r"|restoring|recovered|restored|replaced|before-restore-\d+|configuration\.part|cluster-backup-\w+\.part"

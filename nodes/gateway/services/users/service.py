@@ -207,6 +207,9 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                     f"{name} was retired, and its name cannot be used again: choose another name, or run"
                     f" `cluster retire {name} --reason WHY` to update cluster.yaml"
                 )
+            if request.keep_bank_addresses:
+                for name in declared.keys() & registry.banks.keys():
+                    declared[name] = replace(declared[name], addresses=registry.banks[name].addresses)
             banks = declared | await self._banks_to_keep(state, declared, response)
             descriptions = rules.describe_banks(registry.banks, banks)
             provider_changes = await self._describe_secrets(state, request, providers)
