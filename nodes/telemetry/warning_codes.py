@@ -68,6 +68,7 @@ class WarningCode(StrEnum):
     SETTINGS_DIFFER = auto()
     RESTART_NEEDED = auto()
     START_WOULD_FAIL = auto()
+    UPGRADE_UNFINISHED = auto()
     PUBLIC_URL_FAILING = auto()
     PUBLIC_CERTIFICATE_EXPIRING = auto()
     DISK_FILLING = auto()

@@ -40,13 +40,19 @@ from orchestrator.admin.monitoring.confinement import check_confinement
 from orchestrator.admin.monitoring.drift import check_applied_settings, check_drift
 from orchestrator.admin.monitoring.logins import check_member_passkeys, list_redirect_uris, probe_provider
 from orchestrator.admin.monitoring.public_urls import check_public_urls
-from orchestrator.admin.monitoring.status import NEEDS_ATTENTION, describe_nodes, exit_code, summarize
+from orchestrator.admin.monitoring.status import (
+    NEEDS_ATTENTION,
+    UNFINISHED_UPGRADE,
+    describe_nodes,
+    exit_code,
+    summarize,
+)
 from orchestrator.admin.registry import demo_passwords
 from orchestrator.admin.registry.providers import declare_provider
 from orchestrator.admin.registry.users import has_served, is_running, list_users
 from orchestrator.admin.storage.disk_forecast import forecast_disks
 from orchestrator.admin.storage.disk_space import check_disk_space
-from orchestrator.admin.storage.disks import explain_misplaced_backups, is_beside_databases, read_backup_place
+from orchestrator.admin.storage.disks import explain_misplaced_backups, explain_shared_fate, read_backup_place
 from orchestrator.admin.storage.recovery_risks import check_copies
 from orchestrator.config.alert_urls import explain_silence
 from orchestrator.config.cluster_yaml import load_config
@@ -185,15 +191,14 @@ def _check_commit_log(config: ClusterConfig) -> Iterator[CheckResult]:
     """Check that the disk of each local commit log responds, and that it would survive the databases' disk."""
     for log in (config.commit_log(member.name) for member in config.members_of(GATEWAY) if member.is_local):
         try:
-            is_beside = within_timeout(log, partial(is_beside_databases, config, log))
+            problem = within_timeout(log, partial(explain_shared_fate, config, log))
         except OSError as error:
             advice = "repair or remount that disk; until then, a recovery would lack the newest payments"
             yield CheckResult("commit log", "fail", f"{log}: {error.strerror}", advice)
             return
-        if is_beside and not config.demo:
-            detail = f"{log} is on the same disk as the databases, so one failure can destroy both"
+        if problem and not config.demo:
             advice = "set `gateway.commit_log` in cluster.yaml to a directory on another disk"
-            yield CheckResult("commit log", "warn", detail, advice)
+            yield CheckResult("commit log", "warn", problem, advice)
             return
         yield CheckResult("commit log", "ok", f"the disk of {log} can be read")
 
@@ -319,7 +324,7 @@ def _check_second_approver(config: ClusterConfig, nodes: Nodes) -> Iterator[Chec
     in_force = next((counters["second_approver"] for counters in reports if "second_approver" in counters), None)
     if in_force or config.second_approver:
         yield from _check_operators(config, is_up=in_force is not None)
-    elif config.exposures or config.deployment:
+    elif config.exposures or config.is_exported:
         detail = (
             "other hosts can reach this cluster, and a single operator can create any amount of money without"
             " approval"
@@ -536,6 +541,8 @@ def _check_supervisor(folder: ClusterFolder, nodes: Nodes) -> Iterator[CheckResu
     if not is_down(nodes):
         if has_program_changed(folder.control_socket):
             yield _from_message("nodes", "warn", PROGRAM_CHANGED)
+    elif any(node.has_warning(UNFINISHED_UPGRADE.code) for node in nodes):
+        yield _from_message("nodes", "fail", UNFINISHED_UPGRADE.text)
     elif service := unit.find_unit(folder):
         detail = "the cluster is down"
         if folder.recovered.exists():

@@ -11,6 +11,7 @@ serial number, and its host names the cluster directory.
 - A daily check reads a share of the data. It never gets past a damaged share, so its warning lasts as long as the
   damage, and no snapshot is deleted meanwhile.
 - The gateway is told how far a recovery from the repository would reach, because payout files wait for that.
+  It is told nothing about a repository that would be lost together with this machine.
 """
 
 import json
@@ -36,7 +37,11 @@ from nodes.recovery.replay import Heads
 from nodes.storage.commit_log import NO_SERIAL, list_timelines, read_end
 from nodes.telemetry.warning_codes import NEW_DISK_ADVICE
 from orchestrator.admin.client import connect_gateway
-from orchestrator.admin.storage.recovery_risks import explain_unknown_address, list_recovery_risks
+from orchestrator.admin.storage.recovery_risks import (
+    explain_unknown_address,
+    explain_unusable_repository,
+    list_recovery_risks,
+)
 from orchestrator.backup.log_gap import explain_gap, locate_logs
 from orchestrator.backup.restic import (
     BACKUP,
@@ -104,7 +109,9 @@ def ship(
             shipment.send_backups(backups)
         finally:
             shipment.send_log(logs, members)
-        if end and shipment.record.has_backup and not (shipment.record.log_gap or shipment.record.check_error):
+        record = shipment.record
+        problem = record.log_gap or record.check_error or explain_unusable_repository(config)
+        if end and record.has_backup and not problem:
             _announce(config, end)
         shipment.maintain(reads_all=check)
         unsaved_s = time.time()

@@ -16,6 +16,8 @@ from orchestrator.config.paths import ClusterFolder
 
 PACKAGED_UNIT = Path("/usr/lib/systemd/system/payments.service")
 UNIT_DIRECTORY = Path("/etc/systemd/system")
+FINISH_UPGRADE = "sudo dpkg --configure -a; sudo apt install ./NEW.deb"
+"""apt refuses to run after an interruption until dpkg has run, but dpkg alone cannot finish the unpacking."""
 
 root: socket.socket | None = None
 """The connection to the root process, if this command runs on its behalf."""
@@ -31,6 +33,17 @@ def find_unit(folder: ClusterFolder) -> str:
                 if key == "WorkingDirectory" and folder.root.samefile(directory):
                     return unit.stem
     return ""
+
+
+def is_upgrade_unfinished(folder: ClusterFolder) -> bool:
+    """Return whether this is the package's cluster, and dpkg has not finished installing that package."""
+    if not PACKAGED_UNIT.exists() or find_unit(folder) != PACKAGED_UNIT.stem:
+        return False
+    try:
+        state = _run("dpkg-query", "--show", "--showformat=${db:Status-Status}", "interbank").stdout
+    except FileNotFoundError:
+        return False
+    return state in ("half-installed", "unpacked", "half-configured")
 
 
 def name_command() -> str:
@@ -63,5 +76,8 @@ def read_state(unit: str) -> str:
 
 def systemctl(*arguments: str) -> subprocess.CompletedProcess[str]:
     """Run systemctl, and capture its output."""
-    command = ["systemctl", *arguments]
+    return _run("systemctl", *arguments)
+
+
+def _run(*command: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)  # noqa: S603

@@ -21,6 +21,7 @@ from orchestrator.supervisor.jobs.shipments import read_shipments, write_shipmen
 from tests.support.load import Load
 from tests.support.repositories import find_pack, flip
 from tests.support.repositories import other_disk as other_disk
+from tests.support.repositories import path_in_memory as path_in_memory
 from tests.support.running_cluster import RunningCluster, call, with_setting
 from tests.support.timing import wait_until
 from tests.support.tools import require_programs
@@ -71,6 +72,11 @@ class Site(RunningCluster):
 
     def snapshots(self, tag):
         return [snapshot for snapshot in self.open_repository().list_snapshots() if tag in snapshot.tags]
+
+
+@pytest.fixture
+def tmp_path(path_in_memory):
+    return path_in_memory
 
 
 @pytest.fixture

@@ -19,6 +19,7 @@ from orchestrator.admin.client import connect_gateway
 from orchestrator.config.cluster_yaml import load_config
 from tests.support.replicated import ReplicatedCluster
 from tests.support.repositories import other_disk as other_disk
+from tests.support.repositories import path_in_memory as path_in_memory
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 from tests.support.tools import require_programs
@@ -27,6 +28,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 OWN_IBAN, STALL_IBAN = "DE89370400440532013000", "NL91ABNA0417164300"
 PIPES = {"stdout": PIPE, "stderr": PIPE, "text": True}
+
+
+@pytest.fixture
+def tmp_path(path_in_memory):
+    return path_in_memory
 
 
 def start(cluster, repository):

@@ -42,6 +42,15 @@ def other_disk(tmp_path):
 
 
 @pytest.fixture
+def path_in_memory():
+    """Return a directory for a cluster, so that `other_disk` can be a real disk, as a repository's must be."""
+    if not Path("/dev/shm").is_dir():
+        skip_for_lack_of("a second file system")
+    with TemporaryDirectory(dir="/dev/shm") as directory:
+        yield Path(directory)
+
+
+@pytest.fixture
 def segmented(folder, monkeypatch):
     """Give the cluster a log in which every commit has its own segment."""
     monkeypatch.setattr("nodes.storage.commit_log.SEGMENT_BYTES", 1)
@@ -63,6 +72,7 @@ def quick_repositories(folder, monkeypatch):
         return output
 
     monkeypatch.setattr(Restic, "run", run)
+    monkeypatch.setattr("orchestrator.admin.storage.disks._MEMORY_TYPES", ())
     monkeypatch.setattr(
         "orchestrator.admin.storage.disks._find_device", lambda path: folder.relative(path) is None
     )

@@ -40,7 +40,7 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import render_table
 from orchestrator.output.errors import AUDIT_FAILED
 from orchestrator.output.formats import pluralize
-from orchestrator.supervisor.unit import name_command
+from orchestrator.supervisor.unit import FINISH_UPGRADE, is_upgrade_unfinished, name_command
 
 GATEWAY_DOWN = 1
 BANK_DOWN = 2
@@ -77,6 +77,10 @@ _INSPECTION_WARNINGS = (
     WarningCode.CHECK_FAILED,
 )
 _RENEWAL_DAYS = 30
+UNFINISHED_UPGRADE = NodeWarning(
+    WarningCode.UPGRADE_UNFINISHED,
+    f"the upgrade of the package has not finished: unless apt is still running, repeat it with `{FINISH_UPGRADE}`",
+)
 
 _WIDE_COLUMNS = ("address", "version")
 _OPTIONAL_COLUMNS = ("role", "cert", "port", "rss", "cpu", "pid", "uptime", "restarts")
@@ -97,6 +101,15 @@ def describe_nodes(folder: ClusterFolder) -> Nodes:
 
     If no supervisor is running, the local nodes in cluster.yaml are reported as STOPPED.
     """
+    nodes = _read_nodes(folder)
+    if is_upgrade_unfinished(folder):
+        first = next(node for node in nodes if node.role == "gateway")
+        warned = replace(first, warnings=[UNFINISHED_UPGRADE, *first.warnings])
+        return [warned if node is first else node for node in nodes]
+    return nodes
+
+
+def _read_nodes(folder: ClusterFolder) -> Nodes:
     if folder.read_deployment():
         from orchestrator.admin.monitoring.deployment import probe_nodes
         from orchestrator.config.cluster_yaml import load_config
@@ -156,6 +169,7 @@ def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
             WarningCode.MAIL_UNCONFIRMED,
             WarningCode.ALERTS_FAILING,
             WarningCode.HEARTBEAT_FAILING,
+            WarningCode.UPGRADE_UNFINISHED,
             *_INSPECTION_WARNINGS,
             *_BACKUP_WARNINGS,
             *_SHIPMENT_WARNINGS,
@@ -184,7 +198,10 @@ def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
 
 def hint(nodes: Nodes) -> str:
     """Return the command or the procedure that the operator most likely needs next."""
-    if lost := {name for node in nodes for name in _find_lost_databases(node)}:
+    lost = {name for node in nodes for name in _find_lost_databases(node)}
+    if not lost and any(node.has_warning(WarningCode.UPGRADE_UNFINISHED) for node in nodes):
+        return FINISH_UPGRADE
+    if lost:
         if nodes[0].state == "DEPLOYED":
             return "see docs/how-to/recovery.md#recover-a-deployment"
         if lost.isdisjoint(node.node for node in nodes if node.role != "bank" or node.state != "REMOTE"):

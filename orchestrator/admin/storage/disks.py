@@ -17,6 +17,9 @@ from orchestrator.config.field_types import SUPERVISED
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.topology import ClusterConfig
 
+_MEMORY_TYPES = "tmpfs", "ramfs", "devtmpfs"
+_MEMORY_DEVICES = "/dev/ram", "/dev/zram"
+
 
 class BackupPlace(NamedTuple):
     """A directory of backups, and the mount point of the disk on which that directory belongs."""
@@ -51,10 +54,25 @@ def list_written_paths(config: ClusterConfig) -> Iterator[tuple[DiskUse, Path]]:
     yield DiskUse.CONFIGURATION, folder.root
 
 
-def is_beside_databases(config: ClusterConfig, path: Path) -> bool:
-    """Return whether ``path`` is on the same file system as a local database, or would be created there."""
+def explain_shared_fate(config: ClusterConfig, path: Path) -> str:
+    """Return why the files at ``path`` would not outlive the databases, or an empty string. Raises OSError."""
     has_local_data = any(node.database in ("", SUPERVISED) for node in config.nodes.values())
-    return is_on_same_disk(path, config.folder.state) and has_local_data
+    if is_on_same_disk(path, config.folder.state) and has_local_data:
+        return f"{path} is on the same disk as the databases, so one failure can destroy both"
+    if is_in_memory(path):
+        return f"{path} is in this machine's memory, so a restart erases it"
+    return ""
+
+
+def is_in_memory(path: Path) -> bool:
+    """Return whether ``path`` is on a file system such as tmpfs, or would be created there. Raises OSError."""
+    import psutil
+
+    existing = find_existing(path)
+    # Of two mounts at one place, the later hides the earlier.
+    mounts = {Path(mount.mountpoint): mount for mount in psutil.disk_partitions(all=True)}
+    mount = next((mounts[place] for place in (existing, *existing.parents) if place in mounts), None)
+    return mount is not None and (mount.fstype in _MEMORY_TYPES or mount.device.startswith(_MEMORY_DEVICES))
 
 
 def is_on_same_disk(path: Path, other: Path) -> bool:
@@ -71,10 +89,9 @@ def explain_misplaced_backups(config: ClusterConfig, directory: Path) -> str:
     # The databases of a deployment are elsewhere, and nobody needs a second disk to try the demo.
     if config.deployment or (config.demo and directory == folder.backups):
         return ""
-    if is_beside_databases(config, directory):
+    if problem := explain_shared_fate(config, directory):
         return (
-            f"{directory} is on the same disk as the databases, so one failure can destroy both: mount the"
-            " backups' disk, or choose another disk with `backups.directory` in cluster.yaml"
+            f"{problem}: mount the backups' disk, or choose another disk with `backups.directory` in cluster.yaml"
         )
     return explain_missing_mount(folder, directory)
 

@@ -38,6 +38,7 @@ HASH = hash_password("a long one")
 
 @pytest.fixture(autouse=True)
 def separate_disks(monkeypatch):
+    monkeypatch.setattr("orchestrator.admin.storage.disks._MEMORY_TYPES", ())
     monkeypatch.setattr("orchestrator.admin.storage.disks._find_device", hash)
 
 

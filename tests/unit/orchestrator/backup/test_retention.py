@@ -185,6 +185,7 @@ def test_no_backup_is_written_below_the_mount_point_of_the_configured_disk(folde
 
 @pytest.mark.parametrize("is_configured", [False, True])
 def test_doctor_warns_about_an_old_or_deleted_backup(folder, monkeypatch, is_configured):
+    monkeypatch.setattr("orchestrator.admin.storage.disks._MEMORY_TYPES", ())
     monkeypatch.setattr("orchestrator.admin.storage.disks._find_device", hash)
     if is_configured:
         configure(folder, "{directory: nas}")

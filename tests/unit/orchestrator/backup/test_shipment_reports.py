@@ -35,3 +35,13 @@ def test_the_end_of_the_log_is_reported_only_once_it_is_shipped_with_a_backup(fo
     send(folder, 3)
     end = read_end(segmented.location.folder, None)
     assert reports == [(end.timeline, end.serial)]
+
+
+def test_a_repository_that_would_be_lost_with_the_machine_releases_no_payout_file(folder, segmented, monkeypatch):
+    reports = []
+    monkeypatch.setattr(ship, "_announce", lambda _, end: reports.append(end))
+    monkeypatch.setattr("orchestrator.admin.storage.recovery_risks.is_in_memory", lambda _: True)
+    configure(folder)
+    live(folder, segmented, 1)
+    assert send(folder, 1).has_backup
+    assert not reports

@@ -407,6 +407,7 @@ def test_every_warning_fails_status_and_only_those_about_the_nodes_fail_a_start(
             ("backup_", "audit_", "rehearsal_", "alerts_", "heartbeat_", "shipment_", "saved_keys_")
         )
         or code in ("backups_unscheduled", "offsite_missing", "repository_check_failed", "not_confined")
+        or code == "upgrade_unfinished"
         or code in ("shortfall", "bank_statement_overdue")
         or code.startswith("payout_")
         else 16

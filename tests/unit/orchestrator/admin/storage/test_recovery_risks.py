@@ -8,6 +8,7 @@ from click.testing import CliRunner
 
 from nodes.common.errors import CommandError
 from orchestrator.admin.monitoring.status import describe_nodes
+from orchestrator.admin.storage.disks import explain_misplaced_backups
 from orchestrator.admin.storage.recovery_risks import list_recovery_risks
 from orchestrator.backup.restic import Restic
 from orchestrator.cli.lifecycle import init
@@ -17,6 +18,7 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.key_file import save_keys
 from tests.support.repositories import other_disk as other_disk
+from tests.support.repositories import path_in_memory as path_in_memory
 from tests.support.tools import require_programs
 
 BANKS = "banks: {UNI: {address: 'localhost:7000'}}\n"
@@ -83,7 +85,8 @@ def test_an_address_that_is_not_understood_warns_in_an_old_cluster_and_is_refuse
         assert (bool(done.exit_code), root.exists(), FORMS in str(done.exception)) == (is_bad, not is_bad, is_bad)
 
 
-def test_a_repository_on_any_of_the_clusters_disks_is_not_off_site(folder, tmp_path, other_disk):
+def test_a_repository_on_any_of_the_clusters_disks_is_not_off_site(folder, tmp_path, other_disk, monkeypatch):
+    monkeypatch.setattr("orchestrator.admin.storage.disks._MEMORY_TYPES", ())
     (other_disk / "link").symlink_to(tmp_path)
     for path in tmp_path / "not/mounted", f"local:{tmp_path}", other_disk / "link/vault":
         assert risks(folder, f"backups: {{offsite: '{path}'}}") == ["offsite_missing"]
@@ -135,3 +138,11 @@ def test_no_part_of_a_password_is_printed_or_written_into_a_new_cluster(tmp_path
     done = run_init(tmp_path / "new", address)
     assert not re.search("zq|xj", f"{caught.value} {done.exception} {done.output}")
     assert not (tmp_path / "new").exists()
+
+
+def test_nothing_in_memory_counts_as_a_copy(folder, tmp_path, path_in_memory, monkeypatch):
+    monkeypatch.setattr("orchestrator.admin.storage.disks._find_device", lambda path: path)  # No disk is shared.
+    (tmp_path / "link").symlink_to(path_in_memory)
+    for path in path_in_memory, f"local:{path_in_memory}/not/created", tmp_path / "link/vault":
+        assert risks(folder, f"backups: {{offsite: '{path}'}}") == ["offsite_missing"]
+    assert explain_misplaced_backups(load_config(folder.config), path_in_memory)
