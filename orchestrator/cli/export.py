@@ -165,9 +165,9 @@ def envoy(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
 def host(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
     """Generate a systemd unit that runs the supervisor, and an nginx site that publishes the console.
 
-    DIR is the output directory, and defaults to ./host. The site is written only if `console.public_url` begins
-    with `https://`. `cluster init` writes the same files for a real installation. Write them again after you move
-    the cluster, or change the console's addresses.
+    DIR is the output directory, and defaults to ./host. The site, and a drop-in with which systemd restarts nginx,
+    are written only if `console.public_url` begins with `https://`. `cluster init` writes the same files for a
+    real installation. Write them again after you move the cluster, or change the console's addresses.
 
     \b
     Examples:
@@ -182,7 +182,7 @@ def host(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
     if problem := next(check_changed_settings(config), ""):
         raise click.ClickException(f"nothing was written, because {problem}")
     paths = export_host(config, target)
-    print_result(output, f"Wrote {' and '.join(map(str, paths))}.", written=str(target))
+    print_result(output, f"Wrote {', '.join(map(str, paths))}.", written=str(target))
 
 
 @export.command()

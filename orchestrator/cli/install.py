@@ -51,6 +51,7 @@ _LOCK = Path("/run/interbank-install.lock")
     help="Go on even if the directories of the commit log and the backups are on the system's own disk.",
 )
 @click.option("-y", "--yes", is_flag=True, help="Carry out the plan without asking for confirmation.")
+@click.option("--upgrade", is_flag=True, hidden=True, help="Like `--yes`, but keep the installed host names.")
 @output_option
 def install(
     *,
@@ -60,6 +61,7 @@ def install(
     source: Path | None,
     no_second_disk: bool,
     yes: bool,
+    upgrade: bool,
     output: str,
     **choices: Any,
 ) -> None:
@@ -83,7 +85,7 @@ def install(
     """
     from nodes.common.lock import file_lock
     from orchestrator.install.installer import Installer, pack_manifests, read_keys, resolve
-    from orchestrator.install.plan import Mode, Request, decide
+    from orchestrator.install.plan import Mode, Request, decide, keeps_installed_site
     from orchestrator.install.worker import Job
 
     installation = read_installation(choices)
@@ -98,7 +100,8 @@ def install(
     mode = Mode.NEW if installation else Mode.KEYS if keys_file else Mode.FROM if source else Mode.PLAIN
     request = Request(
         mode=mode,
-        yes=yes or accept_loss,
+        yes=yes or accept_loss or upgrade,
+        is_upgrade=upgrade,
         needs_second_disk=not no_second_disk,
         can_accept_loss=accept_loss or sys.stdin.isatty(),
     )
@@ -114,14 +117,21 @@ def install(
             repairs=request.repairs,
         )
         installer = Installer(request, job)
-        steps, error = decide(request, installer.cluster, installer.observe())
+        host = installer.observe()
+        steps, error = decide(request, installer.cluster, host)
         if steps:
             _carry_out(installer, steps, yes=request.yes)
         installer.finish()
     if error:
         raise CommandError(f"the cluster is running, but {error}")
-    lines = map(escape_unprintable, _conclude(mode, installer.cluster, has_changed=bool(steps)))
-    print_result(output, "\n".join(lines), steps=[step.name.lower() for step in steps])
+    lines = _conclude(mode, installer.cluster, has_changed=bool(steps))
+    if keeps_installed_site(request, installer.cluster, host):
+        lines = [
+            f"warning: {DIRECTORY}/cluster.yaml has other public URLs than the nginx site, which stays as it is."
+            " If you have changed them, run `sudo cluster install`. Otherwise, follow"
+            " docs/how-to/incident-response.md, because somebody else has edited that file."
+        ]
+    print_result(output, "\n".join(map(escape_unprintable, lines)), steps=[step.name.lower() for step in steps])
 
 
 def _carry_out(installer: "Installer", steps: list["Step"], *, yes: bool) -> None:
@@ -150,15 +160,14 @@ def _conclude(mode: "Mode", cluster: "Cluster", *, has_changed: bool) -> list[st
         return [f"There is nothing to do. {state}"]
     advice = []
     if mode is Mode.KEYS and (cluster.stage is not Stage.EXISTS or cluster.is_recovery_unfinished):
-        advice = [
-            f"Repeat any edits of {DIRECTORY}/cluster.yaml since the last backup.",
-            "Upload the latest bank statements again, if members top up by bank transfer.",
-        ]
+        advice = ["Upload the latest bank statements again, if members top up by bank transfer."]
+        if cluster.mail_server:
+            advice.append("Tell the staff that the unused invitations are being mailed again.")
     elif mode is Mode.NEW or not cluster.has_run:
         advice = [
             f"Write your alerts' URLs into {DIRECTORY}/alerts.secret, and run `sudo cluster alerts test`.",
             "Add two operators with `sudo cluster user add NAME --role operator --invite`.",
-            "Save the keys with `sudo cluster keys save FILE.gpg`, and keep that file on another machine.",
+            "Save the keys with `sudo cluster keys save FILE.gpg`. Keep that file and this package elsewhere.",
         ]
     elif mode is Mode.FROM:
         advice = ["From now on, run every command as `sudo cluster ...`, from any directory."]

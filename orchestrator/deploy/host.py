@@ -26,7 +26,7 @@ class Site(NamedTuple):
 
 
 def export_host(config: ClusterConfig, target: Path) -> list[Path]:
-    """Write the unit into ``target``, and the site if the console has a public HTTPS URL. Return their paths.
+    """Write the unit into ``target``, and nginx's files if the console has a public HTTPS URL. Return their paths.
 
     Raises `CommandError` if other users can write to ``target``, or if a unit cannot name the cluster's directory.
     """
@@ -34,6 +34,7 @@ def export_host(config: ClusterConfig, target: Path) -> list[Path]:
     sites, console_port, scheme = describe_sites(config)
     if sites:
         files["payments.conf"] = render_site(sites, console_port, scheme)
+        files["restart-nginx.conf"] = render("restart-nginx.conf")
     write_export(target, files)
     (target / "payments.service").chmod(0o644)  # Its copy inherits the mode, and `cluster up` looks for that copy.
     return [target / name for name in files]

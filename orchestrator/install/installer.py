@@ -15,7 +15,7 @@ from interbank.sanitize import escape_unprintable
 from nodes.common.errors import CommandError
 from nodes.health.status import format_age
 from orchestrator.admin.monitoring.status import GATEWAY_DOWN
-from orchestrator.admin.storage.disks import is_on_same_disk
+from orchestrator.admin.storage.disks import is_in_memory, is_on_same_disk
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import bind_error
 from orchestrator.install import disks, nginx
@@ -67,12 +67,11 @@ class Installer:
             is_occupied=DIRECTORY.is_symlink() or disks.is_used(DIRECTORY),
             has_certificate=has_certificate,
             has_site=bool(hosts) and nginx.has_site(publication),
+            published=nginx.list_published(),
             nginx_error=nginx.explain_broken() if hosts else "",
             unresolved=[] if has_certificate else [host for host in hosts if not nginx.resolves(host)],
             taken={port: error.cause for port, error in errors.items() if error and error.is_in_use},
-            unmounted=[
-                str(path) for path in paths if any(is_on_same_disk(path, own) for own in (HOME, Path("/")))
-            ],
+            unmounted=[str(path) for path in paths if not _is_on_second_disk(path)],
             used=[str(path) for path in paths if disks.is_used(path)],
         )
 
@@ -120,7 +119,7 @@ class Installer:
             case Step.MAIL:
                 self._set_up_mail()
             case Step.RECOVER:
-                self._call("recover")
+                self._recover()
             case Step.MOVE:
                 self._move()
             case Step.SITE:
@@ -149,6 +148,16 @@ class Installer:
             self._call("set_mail_password", answers=[password])
         else:
             click.echo("  Mails wait until you repeat this command, and give the password.", err=True)
+
+    def _recover(self) -> None:
+        self._call("recover")
+        # The plan could not read the newest settings if they were on a disk that belonged to the lost machine.
+        recovered = self._call("inspect").cluster
+        if recovered and recovered.publication != self.cluster.publication:
+            raise CommandError(
+                "the cluster is recovered, but its newest settings publish the console differently than this plan:"
+                " repeat this command, which shows the remaining steps"
+            )
 
     def _move(self) -> None:
         self._call("back_up_checkout")
@@ -231,6 +240,10 @@ def pack_manifests(backup: Path) -> bytes:
     if result.returncode:
         raise CommandError(f"{backup} cannot be read: {result.stderr.decode(errors='replace').strip()}")
     return result.stdout
+
+
+def _is_on_second_disk(path: Path) -> bool:
+    return not (is_in_memory(path) or is_on_same_disk(path, HOME) or is_on_same_disk(path, Path("/")))
 
 
 def _is_serving() -> bool:

@@ -28,6 +28,7 @@ _CONNECTIONS, _FILES = 8192, 16384
 """With Debian's limits, the connections that the site allows to one address would be all that nginx has."""
 _RELOAD_TIMEOUT_S = 30
 _HEADER = "# `cluster install` and every upgrade rewrite this file. The version before is kept as {}.\n"
+_ADDRESS = re.compile(r"^upstream \w+_(\w+) \{.*?listen (\d+) ssl;.*?server_name (\S+);", re.MULTILINE | re.DOTALL)
 _CERTBOT = "certbot certonly --nginx --non-interactive --agree-tos --register-unsafely-without-email"
 
 
@@ -70,6 +71,12 @@ def has_site(publication: Publication) -> bool:
     if _PENDING.exists() or not SITE.exists() or SITE.read_bytes() != _render(publication):
         return False
     return raise_limits(text := _MAIN.read_text()) == text and _is_active()
+
+
+def list_published() -> list[tuple[str, str, int]]:
+    """Return the `Publication.addresses` in the installed site."""
+    text = SITE.read_text(errors="replace") if SITE.exists() else ""
+    return [(audience, host, int(port)) for audience, port, host in _ADDRESS.findall(text)]
 
 
 def explain_broken() -> str:

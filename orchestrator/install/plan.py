@@ -61,6 +61,8 @@ class Request(Struct, frozen=True, kw_only=True):
 
     mode: Mode
     yes: bool = False
+    is_upgrade: bool = False
+    """Whether the package runs the command. The service can edit cluster.yaml, so no new name is published."""
     needs_second_disk: bool = True
     can_accept_loss: bool = True
     """Whether there is a terminal on which to confirm a recovery, or the loss has been accepted in advance."""
@@ -86,6 +88,11 @@ class Publication(Struct, frozen=True):
     def hosts(self) -> list[str]:
         """The public host names. The first also names the certificate."""
         return list(dict.fromkeys(site.host for site in self.sites))
+
+    @property
+    def addresses(self) -> list[tuple[str, str, int]]:
+        """The audience, the host name and the port of each site."""
+        return [(site.name, site.host, site.port) for site in self.sites]
 
     @property
     def is_valid(self) -> bool:
@@ -145,6 +152,8 @@ class Host(Struct, frozen=True, kw_only=True):
     """Whether the package's directory contains anything."""
     has_certificate: bool = False
     has_site: bool = False
+    published: list[tuple[str, str, int]] = []
+    """The `Publication.addresses` in the installed site, which only root can write."""
     nginx_error: str = ""
     unresolved: list[str] = []
     taken: dict[int, str] = {}
@@ -175,7 +184,8 @@ def decide(request: Request, cluster: Cluster, host: Host) -> Plan:
     moves = mode is Mode.FROM and (host.has_old_unit or not host.is_moved)
     # An upgrade must neither ask questions nor depend on the storage.
     sets_up = mode is Mode.NEW or (mode is Mode.PLAIN and not (request.yes and cluster.has_run))
-    error = next(_list_publishing_problems(cluster.publication, host), "")
+    keeps_site = keeps_installed_site(request, cluster, host)
+    error = "" if keeps_site else next(_list_publishing_problems(cluster.publication, host), "")
     problems = [error] if error and (moves or not cluster.has_run) else []
     problems += _list_disk_problems(request, cluster, host) if creates or recovers else ()
     if not (cluster.has_run or host.is_serving):
@@ -187,7 +197,7 @@ def decide(request: Request, cluster: Cluster, host: Host) -> Plan:
         )
     if problems:
         raise CommandError(problems[0])
-    publishes = bool(cluster.publication.sites) and not error
+    publishes = bool(cluster.publication.sites) and not (error or keeps_site)
     disk_error = next(_list_disk_problems(request, cluster, host), "") if request.repairs else ""
     prepares = cluster.closed and (creates or recovers or (request.repairs and not disk_error))
     backs_up = finishes or (sets_up and not disk_error and (prepares or not cluster.has_backup))
@@ -210,6 +220,11 @@ def decide(request: Request, cluster: Cluster, host: Host) -> Plan:
     if cluster.has_run:  # A cluster that is in service starts even if certbot or nginx fails.
         steps.sort(key=lambda step: step not in (Step.MOVE, Step.START))
     return Plan(steps, error or disk_error)
+
+
+def keeps_installed_site(request: Request, cluster: Cluster, host: Host) -> bool:
+    """Return whether nginx and certbot are left alone, because no administrator has asked for other names."""
+    return request.is_upgrade and cluster.publication.addresses != host.published
 
 
 def _list_refusals(request: Request, cluster: Cluster, host: Host) -> Iterator[str]:

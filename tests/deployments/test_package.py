@@ -177,6 +177,15 @@ def test_both_consoles_confine_themselves_under_the_unit(server):
     assert min(map(count_filters, consoles)) > count_filters(supervisor_pid(server))
 
 
+@pytest.mark.parametrize("signal", ["KILL", "TERM"])
+def test_systemd_restarts_nginx_after_a_kill(site, server, signal):
+    main_pid = "systemctl show --property MainPID --value nginx"
+    killed = server.run(main_pid).strip()
+    server.run(f"kill -{signal} {killed}")
+    server.until(f"[ $({main_pid}) != 0 ] && [ $({main_pid}) != {killed} ]")
+    site.outside.until(f"curl -fsS https://{NAMES[0]}/login")
+
+
 def test_the_cluster_pays_after_its_supervisor_is_killed_and_after_a_power_cut(server):
     before, killed = balance(server), supervisor_pid(server)
     server.run(f"kill -KILL {killed}")

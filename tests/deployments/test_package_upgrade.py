@@ -209,6 +209,35 @@ def test_a_stopped_cluster_stays_stopped_even_if_its_python_is_gone(server, pack
     server.run("cluster up")
 
 
+def test_an_upgrade_keeps_the_installed_names_and_says_to_save_its_package(site, server, package):
+    installed = server.run("cat /etc/nginx/conf.d/payments.conf")
+    site.point_names_at(server, (*NAMES, "other.campus.example"))
+    server.run(f"runuser -u payments -- sed -i.kept s/{NAMES[1]}/other.campus.example/ {CAMPUS}/cluster.yaml")
+    shown = server.type(f"sudo apt install -y --reinstall ./{package}")
+    assert "sudo cluster install" in shown
+    assert "key file" in shown
+    assert server.run("cat /etc/nginx/conf.d/payments.conf") == installed
+    assert "other.campus.example" not in server.run("certbot certificates")
+    server.run(f"mv {CAMPUS}/cluster.yaml.kept {CAMPUS}/cluster.yaml && cluster restart || [ $? = 16 ]")
+    require_service(site, server)
+
+
+def test_an_upgrade_that_is_killed_while_it_unpacks_says_to_repeat_it(site, server, package):
+    server.run(
+        f"""
+        setsid dpkg --install {package} & unpacking=$!
+        until [ -n "$(find /usr/lib/interbank -name '*.dpkg-new' -print -quit)" ]; do sleep 0.02; done
+        kill -KILL -- -$unpacking
+        """,
+        cwd=HOME,
+    )
+    for command in "status", "doctor":
+        shown = server.attempt(f"cluster {command}").stdout
+        assert ("apt install" in shown, "cluster up" in shown) == (True, False)
+    server.type(f"sudo dpkg --configure -a || true; sudo apt install -y ./{package}")
+    require_service(site, server)
+
+
 def test_a_removal_stops_the_cluster_until_the_package_returns(server, package):
     server.type("sudo apt remove -y interbank")
     assert server.attempt("pgrep -u payments -f /usr/lib/interbank").returncode == 1

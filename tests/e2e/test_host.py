@@ -253,6 +253,19 @@ def test_systemd_accepts_the_unit_even_in_a_directory_with_an_awkward_name(tmp_p
     assert (verified.returncode, "payments.service" in verified.stderr) == (0, False), verified.stderr
 
 
+@pytest.mark.ci
+def test_systemd_accepts_the_drop_in_that_restarts_nginx(tmp_path):
+    require_programs("systemd-analyze")
+    call(tmp_path, *INIT, "--public-url=https://pay.campus.example").check_returncode()
+    (tmp_path / "nginx.service").write_text("[Service]\nType=forking\nExecStart=/bin/true\n")
+    (tmp_path / "nginx.service.d").mkdir()
+    (tmp_path / "host/restart-nginx.conf").rename(drop_in := tmp_path / "nginx.service.d/restart-nginx.conf")
+    command = ["systemd-analyze", "verify", "--recursive-errors=no", "./nginx.service"]
+    verified = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (verified.returncode, drop_in.name in verified.stderr) == (0, False), verified.stderr
+    assert "Restart=always" in drop_in.read_text().splitlines()
+
+
 def test_an_installed_unit_is_recognized_by_its_directory(tmp_path, monkeypatch):
     call(tmp_path, *INIT, "100% campus").check_returncode()
     monkeypatch.setattr("orchestrator.supervisor.unit.UNIT_DIRECTORY", tmp_path / "100% campus/host")

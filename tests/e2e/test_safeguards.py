@@ -84,6 +84,7 @@ PROOFS = {
     "job:rehearsal": "test_the_monthly_rehearsal_warns_if_it_fails",
     "job:certificate-renewal": "test_the_supervisor_renews_a_certificate_that_expires_soon",
     "file:payments.conf": "test_host.py::test_a_flood_of_requests_beyond_the_queue_is_dropped",
+    "file:restart-nginx.conf": "test_host.py::test_systemd_accepts_the_drop_in_that_restarts_nginx",
     "file:payments.service": "test_host.py::test_the_units_command_exits_so_that_systemd_restarts_it_after_a_kill_but_not_after_down",  # noqa: E501
 }
 """The test of each key that `init` writes into cluster.yaml, of each job, and of each file for the host."""

@@ -9,7 +9,7 @@ from nodes.common.errors import CommandError
 from orchestrator.config.installation import Installation
 from orchestrator.deploy.host import Site, render_site
 from orchestrator.install.disks import hand_over
-from orchestrator.install.nginx import raise_limits
+from orchestrator.install.nginx import list_published, raise_limits
 
 OLD, NEW = 64_001, 64_002
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
@@ -33,6 +33,17 @@ def test_the_site_of_a_host_without_ipv6_listens_only_on_ipv4():
     sites = [Site("customers", "https://pay.example.org", "pay.example.org", 443, ["127.0.0.1:5080"])]
     assert render_site(sites, 5080, "http").count(b"listen [::]") == 2
     assert b"[::]" not in render_site(sites, 5080, "http", has_ipv6=False)
+
+
+def test_the_installed_names_are_read_from_the_site(tmp_path, monkeypatch):
+    monkeypatch.setattr("orchestrator.install.nginx.SITE", path := tmp_path / "payments.conf")
+    assert list_published() == []
+    sites = [
+        Site("customers", "https://pay.example.org", "pay.example.org", 443, ["127.0.0.1:5080"]),
+        Site("staff", "https://staff.example.org:8443", "staff.example.org", 8443, ["127.0.0.1:5081"]),
+    ]
+    path.write_bytes(render_site(sites, 5080, "http"))
+    assert list_published() == [("customers", "pay.example.org", 443), ("staff", "staff.example.org", 8443)]
 
 
 @pytest.fixture

@@ -128,6 +128,30 @@ def test_an_upgrade_asks_nothing_and_needs_neither_dns_nor_disk_nor_storage():
     assert steps(Mode.PLAIN, cluster, READY) == "STORAGE MAIL SHIP"
 
 
+@pytest.mark.parametrize(
+    "sites",
+    [
+        [SITE._replace(host="other.example.org", url="https://other.example.org")],
+        [SITE._replace(port=8443, url="https://pay.example.org:8443")],
+        [SITE._replace(name="staff")],
+        [SITE, SITE._replace(name="staff", host="staff.example.org", url="https://staff.example.org")],
+    ],
+    ids=["name", "port", "audience", "addition"],
+)
+@pytest.mark.parametrize("has_run", [True, False])
+def test_only_an_administrator_publishes_other_names_than_the_installed_ones(sites, has_run):
+    cluster = replace(LIVE, publication=Publication(sites, 5080), has_run=has_run)
+    host = Host(published=LIVE.publication.addresses)
+    assert decide(Request(mode=Mode.PLAIN, yes=True, is_upgrade=True), cluster, host) == ([Step.START], "")
+    assert {"CERTIFICATE", "SITE"} <= {*steps(Mode.PLAIN, cluster, host).split()}
+
+
+def test_an_upgrade_rewrites_the_site_of_the_installed_names_but_creates_none():
+    host = replace(READY, has_site=False, published=LIVE.publication.addresses)
+    assert steps(Mode.PLAIN, LIVE, host, yes=True, is_upgrade=True) == "SITE"
+    assert steps(Mode.PLAIN, LIVE, replace(host, published=[]), yes=True, is_upgrade=True) == ""
+
+
 def test_a_new_second_disk_gets_its_directories_and_a_backup_that_is_shipped():
     assert steps(Mode.PLAIN, replace(LIVE, closed=[LOG]), READY) == "DIRECTORIES BACKUP SHIP"
     assert steps(Mode.PLAIN, replace(LIVE, has_backup=False), READY) == "BACKUP SHIP"
