@@ -33,7 +33,7 @@ from nodes.core.history.records import RECORDS_PAGE
 from nodes.core.models import BY_OPERATOR, Decision, Kind
 from nodes.core.validation import parse_payment_id
 from nodes.gateway.services.bulk_funding.attempts import Series, load_series
-from nodes.gateway.services.payouts.resolutions import find_status_change
+from nodes.gateway.services.payouts.freezes import find_status_change
 from nodes.storage.copy import pages
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.gateway_tables import save_payouts

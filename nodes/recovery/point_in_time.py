@@ -51,7 +51,7 @@ from nodes.gateway.batch import begin_epoch
 from nodes.gateway.services.bulk_funding.attempts import Series, load_series
 from nodes.gateway.services.events.webhooks import explain_ended_grant
 from nodes.gateway.services.member_banks.retirement import find_obligations
-from nodes.gateway.services.payouts.resolutions import find_status_change, status_change
+from nodes.gateway.services.payouts.freezes import find_status_change, status_change
 from nodes.recovery.access import end_sessions, page_users
 from nodes.recovery.bank_transfers import take_bank_transfers_back
 from nodes.recovery.gateway import WENT_BACK_NOTE, GatewayRecovery, read_action_times, read_time, record_gateway

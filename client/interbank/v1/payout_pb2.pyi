@@ -10,6 +10,7 @@ import google.protobuf.internal.containers
 import google.protobuf.internal.enum_type_wrapper
 import google.protobuf.message
 import google.protobuf.timestamp_pb2
+import interbank.v1.bank_statement_pb2
 import sys
 import typing
 
@@ -369,6 +370,7 @@ class Payout(google.protobuf.message.Message):
     IS_ERASED_FIELD_NUMBER: builtins.int
     SHORTFALL_MINOR_FIELD_NUMBER: builtins.int
     DESTINATION_FIELD_NUMBER: builtins.int
+    PENDING_RESOLUTION_FIELD_NUMBER: builtins.int
     HELD_UNTIL_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The payout's ID."""
@@ -412,6 +414,8 @@ class Payout(google.protobuf.message.Message):
     """The part of the amount, in minor units, that the wallet lacked when the payout was withdrawn again after a
     step back in time.
     """
+    pending_resolution: Global___PayoutResolution.ValueType
+    """The resolution that was interrupted, or that waits for the resolution of another payout of the account."""
     @property
     def notes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___PayoutNote.ValueType]:
         """What is unusual about it."""
@@ -461,10 +465,11 @@ class Payout(google.protobuf.message.Message):
         is_erased: builtins.bool = ...,
         shortfall_minor: builtins.int = ...,
         destination: Global___PayoutDestination | None = ...,
+        pending_resolution: Global___PayoutResolution.ValueType = ...,
         held_until: google.protobuf.timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["destination", b"destination", "held_until", b"held_until", "resolved_at", b"resolved_at", "withdrawn_at", b"withdrawn_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "destination", b"destination", "end_to_end_id", b"end_to_end_id", "held_until", b"held_until", "holder", b"holder", "iban", b"iban", "id", b"id", "is_cash", b"is_cash", "is_erased", b"is_erased", "left_out", b"left_out", "name", b"name", "notes", b"notes", "replaced_by", b"replaced_by", "replaces", b"replaces", "resolution", b"resolution", "resolved_at", b"resolved_at", "resolved_by", b"resolved_by", "returned_date", b"returned_date", "run_id", b"run_id", "sent_date", b"sent_date", "shortfall_minor", b"shortfall_minor", "state", b"state", "withdrawal_id", b"withdrawal_id", "withdrawn_at", b"withdrawn_at"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "destination", b"destination", "end_to_end_id", b"end_to_end_id", "held_until", b"held_until", "holder", b"holder", "iban", b"iban", "id", b"id", "is_cash", b"is_cash", "is_erased", b"is_erased", "left_out", b"left_out", "name", b"name", "notes", b"notes", "pending_resolution", b"pending_resolution", "replaced_by", b"replaced_by", "replaces", b"replaces", "resolution", b"resolution", "resolved_at", b"resolved_at", "resolved_by", b"resolved_by", "returned_date", b"returned_date", "run_id", b"run_id", "sent_date", b"sent_date", "shortfall_minor", b"shortfall_minor", "state", b"state", "withdrawal_id", b"withdrawal_id", "withdrawn_at", b"withdrawn_at"]) -> None: ...
 
 Global___Payout: typing_extensions.TypeAlias = Payout
 
@@ -980,19 +985,25 @@ class StartPayoutRunRequest(google.protobuf.message.Message):
 
     RUN_ID_FIELD_NUMBER: builtins.int
     ACTOR_FIELD_NUMBER: builtins.int
+    RECOVERY_CONFIRMATION_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     """The ID of the run. Required."""
     actor: builtins.str
     """The user name of the person who acts. It is required with the operator's certificate. In a call with a session
     token, it is ignored and the token's user is recorded instead.
     """
+    recovery_confirmation: builtins.str
+    """For the first run after a recovery, the `confirmation` of the `RecoveryReview`. It confirms that no order waits at
+    the real bank, and that none of the review's debits has paid this run's accounts. A proposal sets it itself.
+    """
     def __init__(
         self,
         *,
         run_id: builtins.str = ...,
         actor: builtins.str = ...,
+        recovery_confirmation: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "run_id", b"run_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "recovery_confirmation", b"recovery_confirmation", "run_id", b"run_id"]) -> None: ...
 
 Global___StartPayoutRunRequest: typing_extensions.TypeAlias = StartPayoutRunRequest
 
@@ -1305,6 +1316,8 @@ class ResolvePayoutsRequest(google.protobuf.message.Message):
     REASON_FIELD_NUMBER: builtins.int
     UNDOWNLOADED_RUN_IDS_FIELD_NUMBER: builtins.int
     ACCEPT_LOSS_FIELD_NUMBER: builtins.int
+    LOSS_MINOR_FIELD_NUMBER: builtins.int
+    UNRELATED_DEBIT_IDS_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     """The run whose open payouts are all resolved. `BANK_PAID` and `BANK_DID_NOT_PAY` apply to those in doubt."""
     resolution: Global___PayoutResolution.ValueType
@@ -1318,7 +1331,11 @@ class ResolvePayoutsRequest(google.protobuf.message.Message):
     reason: builtins.str
     """The reason, for the approver and the audit log: up to 140 characters on one line."""
     accept_loss: builtins.bool
-    """True to record as a loss what a wallet lacks of a discarded withdrawal. Otherwise, that payout stays in doubt."""
+    """It must be false, because a loss needs `loss_minor`. Only the stored proposals of release 3.2 have it."""
+    loss_minor: builtins.int
+    """What the wallets lack of the discarded withdrawals in total, in minor units, if that is to be recorded as a loss.
+    Any other amount is refused. If it is 0, those payouts stay in doubt.
+    """
     @property
     def payout_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The payouts to resolve. Give either these or `run_id`."""
@@ -1328,6 +1345,10 @@ class ResolvePayoutsRequest(google.protobuf.message.Message):
         """The request is refused if the file of one of these runs has been downloaded. A proposal adds each run that its
         approver is told has not been downloaded.
         """
+
+    @property
+    def unrelated_debit_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The debits that staff have checked, and that have paid none of these payouts although they seem to."""
 
     def __init__(
         self,
@@ -1340,8 +1361,10 @@ class ResolvePayoutsRequest(google.protobuf.message.Message):
         reason: builtins.str = ...,
         undownloaded_run_ids: collections.abc.Iterable[builtins.str] | None = ...,
         accept_loss: builtins.bool = ...,
+        loss_minor: builtins.int = ...,
+        unrelated_debit_ids: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accept_loss", b"accept_loss", "actor", b"actor", "is_cash", b"is_cash", "payout_ids", b"payout_ids", "reason", b"reason", "resolution", b"resolution", "run_id", b"run_id", "undownloaded_run_ids", b"undownloaded_run_ids"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accept_loss", b"accept_loss", "actor", b"actor", "is_cash", b"is_cash", "loss_minor", b"loss_minor", "payout_ids", b"payout_ids", "reason", b"reason", "resolution", b"resolution", "run_id", b"run_id", "undownloaded_run_ids", b"undownloaded_run_ids", "unrelated_debit_ids", b"unrelated_debit_ids"]) -> None: ...
 
 Global___ResolvePayoutsRequest: typing_extensions.TypeAlias = ResolvePayoutsRequest
 
@@ -1364,3 +1387,195 @@ class ResolvePayoutsResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["payouts", b"payouts"]) -> None: ...
 
 Global___ResolvePayoutsResponse: typing_extensions.TypeAlias = ResolvePayoutsResponse
+
+@typing.final
+class RecoveryReview(google.protobuf.message.Message):
+    """What staff must check before a bank's first run after a recovery that has lost records."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HISTORY_ENDS_AT_FIELD_NUMBER: builtins.int
+    RECOVERED_AT_FIELD_NUMBER: builtins.int
+    DEBITS_FIELD_NUMBER: builtins.int
+    MISSING_THROUGH_FIELD_NUMBER: builtins.int
+    IS_COVERED_FIELD_NUMBER: builtins.int
+    CONFIRMATION_FIELD_NUMBER: builtins.int
+    missing_through: builtins.str
+    """The day through which statements must still be imported, written `YYYY-MM-DD`, or empty."""
+    is_covered: builtins.bool
+    """True if the imported statements show every entry since the history ends."""
+    confirmation: builtins.str
+    """The value for `recovery_confirmation` in `StartPayoutRunRequest`. It changes when a debit is added."""
+    @property
+    def history_ends_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """When the recovered history ends."""
+
+    @property
+    def recovered_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """When the cluster was recovered."""
+
+    @property
+    def debits(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_statement_pb2.BankTransfer]:
+        """The debits since the day on which the history ends that concern no payout, oldest first, up to 5,000."""
+
+    def __init__(
+        self,
+        *,
+        history_ends_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        recovered_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        debits: collections.abc.Iterable[interbank.v1.bank_statement_pb2.BankTransfer] | None = ...,
+        missing_through: builtins.str = ...,
+        is_covered: builtins.bool = ...,
+        confirmation: builtins.str = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["history_ends_at", b"history_ends_at", "recovered_at", b"recovered_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["confirmation", b"confirmation", "debits", b"debits", "history_ends_at", b"history_ends_at", "is_covered", b"is_covered", "missing_through", b"missing_through", "recovered_at", b"recovered_at"]) -> None: ...
+
+Global___RecoveryReview: typing_extensions.TypeAlias = RecoveryReview
+
+@typing.final
+class GetPayoutEvidenceRequest(google.protobuf.message.Message):
+    """The request message of `GetPayoutEvidence`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    BANK_FIELD_NUMBER: builtins.int
+    bank: builtins.str
+    """The bank. Required."""
+    def __init__(
+        self,
+        *,
+        bank: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank"]) -> None: ...
+
+Global___GetPayoutEvidenceRequest: typing_extensions.TypeAlias = GetPayoutEvidenceRequest
+
+@typing.final
+class GetPayoutEvidenceResponse(google.protobuf.message.Message):
+    """The response message of `GetPayoutEvidence`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ENTRIES_FIELD_NUMBER: builtins.int
+    CREDITS_FIELD_NUMBER: builtins.int
+    PAYOUTS_FIELD_NUMBER: builtins.int
+    RECOVERY_FIELD_NUMBER: builtins.int
+    @property
+    def entries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_statement_pb2.BankTransfer]:
+        """The open reversals, and the open debits that contradict the payouts, oldest first, up to 5,000. No new run starts
+        while there is one.
+        """
+
+    @property
+    def credits(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_statement_pb2.BankTransfer]:
+        """If `entries` has such a debit, the open credits that name a payout without matching it. They may offset a debit."""
+
+    @property
+    def payouts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Payout]:
+        """If `entries` has such a debit, the payouts that it may have paid."""
+
+    @property
+    def recovery(self) -> Global___RecoveryReview:
+        """It is set until a run has been started after a recovery that has lost records."""
+
+    def __init__(
+        self,
+        *,
+        entries: collections.abc.Iterable[interbank.v1.bank_statement_pb2.BankTransfer] | None = ...,
+        credits: collections.abc.Iterable[interbank.v1.bank_statement_pb2.BankTransfer] | None = ...,
+        payouts: collections.abc.Iterable[Global___Payout] | None = ...,
+        recovery: Global___RecoveryReview | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["recovery", b"recovery"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["credits", b"credits", "entries", b"entries", "payouts", b"payouts", "recovery", b"recovery"]) -> None: ...
+
+Global___GetPayoutEvidenceResponse: typing_extensions.TypeAlias = GetPayoutEvidenceResponse
+
+@typing.final
+class DebitPart(google.protobuf.message.Message):
+    """The part of a debit that has paid the owner of an account, and that is still in her wallet."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ACCOUNT_FIELD_NUMBER: builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+    account: builtins.str
+    """The account, written `user@BANK`."""
+    amount_minor: builtins.int
+    """The amount, in minor units."""
+    def __init__(
+        self,
+        *,
+        account: builtins.str = ...,
+        amount_minor: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor"]) -> None: ...
+
+Global___DebitPart: typing_extensions.TypeAlias = DebitPart
+
+@typing.final
+class ResolveDebitsRequest(google.protobuf.message.Message):
+    """The request message of `ResolveDebits`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ENTRY_IDS_FIELD_NUMBER: builtins.int
+    WITHDRAWALS_FIELD_NUMBER: builtins.int
+    PAYOUT_IDS_FIELD_NUMBER: builtins.int
+    LOSS_MINOR_FIELD_NUMBER: builtins.int
+    ACTOR_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    loss_minor: builtins.int
+    """The rest of the debits, which the operator bears, in minor units."""
+    actor: builtins.str
+    """The user name of the person who acts. It is required with the operator's certificate. In a call with a session
+    token, it is ignored and the token's user is recorded instead.
+    """
+    reason: builtins.str
+    """The reason, for the approver and the audit log: up to 140 characters on one line."""
+    @property
+    def entry_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The IDs of up to 5,000 `entries` and `credits` of one bank's `GetPayoutEvidenceResponse`. Required."""
+
+    @property
+    def withdrawals(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___DebitPart]:
+        """The parts to withdraw, at most one for each account. Each is recorded as a payout that the bank has paid."""
+
+    @property
+    def payout_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The payouts that the debits have paid, and whose money has already left the wallets. They are recorded as paid."""
+
+    def __init__(
+        self,
+        *,
+        entry_ids: collections.abc.Iterable[builtins.str] | None = ...,
+        withdrawals: collections.abc.Iterable[Global___DebitPart] | None = ...,
+        payout_ids: collections.abc.Iterable[builtins.str] | None = ...,
+        loss_minor: builtins.int = ...,
+        actor: builtins.str = ...,
+        reason: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "entry_ids", b"entry_ids", "loss_minor", b"loss_minor", "payout_ids", b"payout_ids", "reason", b"reason", "withdrawals", b"withdrawals"]) -> None: ...
+
+Global___ResolveDebitsRequest: typing_extensions.TypeAlias = ResolveDebitsRequest
+
+@typing.final
+class ResolveDebitsResponse(google.protobuf.message.Message):
+    """The response message of `ResolveDebits`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAYOUTS_FIELD_NUMBER: builtins.int
+    @property
+    def payouts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Payout]:
+        """The payouts that the debits have paid, including one for each withdrawal."""
+
+    def __init__(
+        self,
+        *,
+        payouts: collections.abc.Iterable[Global___Payout] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["payouts", b"payouts"]) -> None: ...
+
+Global___ResolveDebitsResponse: typing_extensions.TypeAlias = ResolveDebitsResponse

@@ -114,6 +114,16 @@ class PayoutServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_payout__pb2.ResolvePayoutsRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_payout__pb2.ResolvePayoutsResponse.FromString,
                 _registered_method=True)
+        self.GetPayoutEvidence = channel.unary_unary(
+                '/interbank.v1.PayoutService/GetPayoutEvidence',
+                request_serializer=interbank_dot_v1_dot_payout__pb2.GetPayoutEvidenceRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_payout__pb2.GetPayoutEvidenceResponse.FromString,
+                _registered_method=True)
+        self.ResolveDebits = channel.unary_unary(
+                '/interbank.v1.PayoutService/ResolveDebits',
+                request_serializer=interbank_dot_v1_dot_payout__pb2.ResolveDebitsRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_payout__pb2.ResolveDebitsResponse.FromString,
+                _registered_method=True)
 
 
 class PayoutServiceServicer(object):
@@ -188,7 +198,8 @@ class PayoutServiceServicer(object):
         """Stores what `PreviewPayoutRun` returns as a planned run, which moves no money and never changes. A run has at
         most 5,000 payouts, and lapses after two days, or when a later plan for the same bank and window is started.
 
-        Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay.
+        Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay or, with the reason
+        `PAYOUTS_STOPPED`, if `GetPayoutEvidence` has entries or lacks statements.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -204,7 +215,8 @@ class PayoutServiceServicer(object):
 
         - `NOT_FOUND`: the run does not exist.
         - `FAILED_PRECONDITION`: the plan is too old, or the request is waiting for a second operator (see
-        `ProposalService`).
+        `ProposalService`). A run that has not been started is also refused with the reason `PAYOUTS_STOPPED`, as
+        in `PlanPayoutRun`, and with `RECOVERY_UNCONFIRMED` if `recovery_confirmation` is missing or outdated.
         - `UNAVAILABLE`: some payouts are left. Repeat the request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -258,6 +270,7 @@ class PayoutServiceServicer(object):
         - `FAILED_PRECONDITION`: the run is not sealed, or has no transfer. With the reason `FILE_OBSOLETE`, one of its
         payouts is resolved, in doubt or erased. With `FILE_EXECUTED`, a statement shows that the bank has acted on
         the run. With `ALREADY_DOWNLOADED`, the run has other downloads than `known_downloads` says.
+        - `FAILED_PRECONDITION`, with the reason `PAYOUTS_STOPPED`: `GetPayoutEvidence` has entries.
         - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and no shipment is
         known to contain the sealed run yet.
         - `DATA_LOSS`: the records no longer give the file that was sealed.
@@ -282,16 +295,43 @@ class PayoutServiceServicer(object):
         in doubt was paid, by the bank or by hand, a discarded withdrawal is made again. Otherwise, its money stays in
         the wallet or returns to it. The bank transfers that the doubt's freeze has declined are credited first.
 
-        A payout that its wallet cannot cover stays in doubt without `accept_loss`, and also while a bank transfer or
-        another payout may still add money to that wallet.
+        A payout that its wallet cannot cover stays in doubt without `loss_minor`, and also while a bank transfer or a
+        missing statement may still add money to that wallet. If another payout of the account may do so, the answer
+        is stored as `pending_resolution`, and is carried out when that payout is resolved.
 
         Errors:
 
         - `NOT_FOUND`: a payout or a run does not exist.
         - `FAILED_PRECONDITION`: no payout was resolved, because of its state or because its bank has declined, or the
-        request is waiting for a second operator (see `ProposalService`).
+        request is waiting for a second operator (see `ProposalService`). With the reason `PAYOUTS_STOPPED`, an open
+        reversal may have recalled the money. With `MAYBE_PAID`, each field violation has the ID of a debit that may
+        have paid a payout that would be put back.
         - `ABORTED`: the same applies to some of the payouts, and the others are resolved.
         - `UNAVAILABLE`: some payouts are left. Repeat the request.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetPayoutEvidence(self, request, context):
+        """Returns what stops the payout runs of a bank, and what the first run after a recovery must confirm.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ResolveDebits(self, request, context):
+        """Closes debits that name a payout or a run without matching it, such as those of a run that a recovery has lost.
+        No dismissal closes such a debit. The withdrawals, the payouts and the loss must add up to the debits, less the
+        credits among the entries.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: the amounts do not add up, or an account is not at the entries' bank.
+        - `NOT_FOUND`: an entry or a payout does not exist.
+        - `FAILED_PRECONDITION`: an entry or a payout cannot be resolved in this way, a wallet cannot cover its
+        withdrawal, or the request is waiting for a second operator (see `ProposalService`).
+        - `ABORTED` or `UNAVAILABLE`: some steps are left, and the entries stay open. Repeat the request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -374,6 +414,16 @@ def add_PayoutServiceServicer_to_server(servicer, server):
                     servicer.ResolvePayouts,
                     request_deserializer=interbank_dot_v1_dot_payout__pb2.ResolvePayoutsRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_payout__pb2.ResolvePayoutsResponse.SerializeToString,
+            ),
+            'GetPayoutEvidence': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetPayoutEvidence,
+                    request_deserializer=interbank_dot_v1_dot_payout__pb2.GetPayoutEvidenceRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_payout__pb2.GetPayoutEvidenceResponse.SerializeToString,
+            ),
+            'ResolveDebits': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResolveDebits,
+                    request_deserializer=interbank_dot_v1_dot_payout__pb2.ResolveDebitsRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_payout__pb2.ResolveDebitsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -786,6 +836,60 @@ class PayoutService(object):
             '/interbank.v1.PayoutService/ResolvePayouts',
             interbank_dot_v1_dot_payout__pb2.ResolvePayoutsRequest.SerializeToString,
             interbank_dot_v1_dot_payout__pb2.ResolvePayoutsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetPayoutEvidence(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.PayoutService/GetPayoutEvidence',
+            interbank_dot_v1_dot_payout__pb2.GetPayoutEvidenceRequest.SerializeToString,
+            interbank_dot_v1_dot_payout__pb2.GetPayoutEvidenceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ResolveDebits(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.PayoutService/ResolveDebits',
+            interbank_dot_v1_dot_payout__pb2.ResolveDebitsRequest.SerializeToString,
+            interbank_dot_v1_dot_payout__pb2.ResolveDebitsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -265,7 +265,39 @@ _PayoutServiceResolvePayoutsType = typing_extensions.TypeVar(
     ],
 )
 
-class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _PayoutServiceRequestPayoutType, _PayoutServiceCancelPayoutRequestType, _PayoutServiceGetPayoutDestinationType, _PayoutServiceSetPayoutDestinationType, _PayoutServicePreviewPayoutRunType, _PayoutServicePlanPayoutRunType, _PayoutServiceStartPayoutRunType, _PayoutServiceAbandonPayoutRunType, _PayoutServiceListPayoutRunsType, _PayoutServiceGetPayoutRunType, _PayoutServiceListPayoutsType, _PayoutServiceDownloadPayoutFileType, _PayoutServiceRecordShipmentType, _PayoutServiceResolvePayoutsType]):
+_PayoutServiceGetPayoutEvidenceType = typing_extensions.TypeVar(
+    '_PayoutServiceGetPayoutEvidenceType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payout_pb2.GetPayoutEvidenceRequest,
+        interbank.v1.payout_pb2.GetPayoutEvidenceResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payout_pb2.GetPayoutEvidenceRequest,
+        interbank.v1.payout_pb2.GetPayoutEvidenceResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payout_pb2.GetPayoutEvidenceRequest,
+        interbank.v1.payout_pb2.GetPayoutEvidenceResponse,
+    ],
+)
+
+_PayoutServiceResolveDebitsType = typing_extensions.TypeVar(
+    '_PayoutServiceResolveDebitsType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payout_pb2.ResolveDebitsRequest,
+        interbank.v1.payout_pb2.ResolveDebitsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payout_pb2.ResolveDebitsRequest,
+        interbank.v1.payout_pb2.ResolveDebitsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.payout_pb2.ResolveDebitsRequest,
+        interbank.v1.payout_pb2.ResolveDebitsResponse,
+    ],
+)
+
+class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _PayoutServiceRequestPayoutType, _PayoutServiceCancelPayoutRequestType, _PayoutServiceGetPayoutDestinationType, _PayoutServiceSetPayoutDestinationType, _PayoutServicePreviewPayoutRunType, _PayoutServicePlanPayoutRunType, _PayoutServiceStartPayoutRunType, _PayoutServiceAbandonPayoutRunType, _PayoutServiceListPayoutRunsType, _PayoutServiceGetPayoutRunType, _PayoutServiceListPayoutsType, _PayoutServiceDownloadPayoutFileType, _PayoutServiceRecordShipmentType, _PayoutServiceResolvePayoutsType, _PayoutServiceGetPayoutEvidenceType, _PayoutServiceResolveDebitsType]):
     """Pays out wallets with one file for the real bank. The gateway serves it.
 
     A **payout** is a withdrawal whose money the operator transfers to its owner's IBAN. A **run** is a list of
@@ -335,6 +367,14 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
             interbank.v1.payout_pb2.ResolvePayoutsRequest,
             interbank.v1.payout_pb2.ResolvePayoutsResponse,
         ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.payout_pb2.GetPayoutEvidenceRequest,
+            interbank.v1.payout_pb2.GetPayoutEvidenceResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.payout_pb2.ResolveDebitsRequest,
+            interbank.v1.payout_pb2.ResolveDebitsResponse,
+        ],
     ], channel: grpc.Channel) -> None: ...
 
     @typing.overload
@@ -399,6 +439,14 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
             interbank.v1.payout_pb2.ResolvePayoutsRequest,
             interbank.v1.payout_pb2.ResolvePayoutsResponse,
         ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.payout_pb2.GetPayoutEvidenceRequest,
+            interbank.v1.payout_pb2.GetPayoutEvidenceResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.payout_pb2.ResolveDebitsRequest,
+            interbank.v1.payout_pb2.ResolveDebitsResponse,
+        ],
     ], channel: grpc.aio.Channel) -> None: ...
 
     GetPayoutStatus: _PayoutServiceGetPayoutStatusType
@@ -445,7 +493,8 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
     """Stores what `PreviewPayoutRun` returns as a planned run, which moves no money and never changes. A run has at
     most 5,000 payouts, and lapses after two days, or when a later plan for the same bank and window is started.
 
-    Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay.
+    Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay or, with the reason
+    `PAYOUTS_STOPPED`, if `GetPayoutEvidence` has entries or lacks statements.
     """
 
     StartPayoutRun: _PayoutServiceStartPayoutRunType
@@ -458,7 +507,8 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
 
     - `NOT_FOUND`: the run does not exist.
     - `FAILED_PRECONDITION`: the plan is too old, or the request is waiting for a second operator (see
-      `ProposalService`).
+      `ProposalService`). A run that has not been started is also refused with the reason `PAYOUTS_STOPPED`, as
+      in `PlanPayoutRun`, and with `RECOVERY_UNCONFIRMED` if `recovery_confirmation` is missing or outdated.
     - `UNAVAILABLE`: some payouts are left. Repeat the request.
     """
 
@@ -495,6 +545,7 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
     - `FAILED_PRECONDITION`: the run is not sealed, or has no transfer. With the reason `FILE_OBSOLETE`, one of its
       payouts is resolved, in doubt or erased. With `FILE_EXECUTED`, a statement shows that the bank has acted on
       the run. With `ALREADY_DOWNLOADED`, the run has other downloads than `known_downloads` says.
+    - `FAILED_PRECONDITION`, with the reason `PAYOUTS_STOPPED`: `GetPayoutEvidence` has entries.
     - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and no shipment is
       known to contain the sealed run yet.
     - `DATA_LOSS`: the records no longer give the file that was sealed.
@@ -513,16 +564,36 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
     in doubt was paid, by the bank or by hand, a discarded withdrawal is made again. Otherwise, its money stays in
     the wallet or returns to it. The bank transfers that the doubt's freeze has declined are credited first.
 
-    A payout that its wallet cannot cover stays in doubt without `accept_loss`, and also while a bank transfer or
-    another payout may still add money to that wallet.
+    A payout that its wallet cannot cover stays in doubt without `loss_minor`, and also while a bank transfer or a
+    missing statement may still add money to that wallet. If another payout of the account may do so, the answer
+    is stored as `pending_resolution`, and is carried out when that payout is resolved.
 
     Errors:
 
     - `NOT_FOUND`: a payout or a run does not exist.
     - `FAILED_PRECONDITION`: no payout was resolved, because of its state or because its bank has declined, or the
-      request is waiting for a second operator (see `ProposalService`).
+      request is waiting for a second operator (see `ProposalService`). With the reason `PAYOUTS_STOPPED`, an open
+      reversal may have recalled the money. With `MAYBE_PAID`, each field violation has the ID of a debit that may
+      have paid a payout that would be put back.
     - `ABORTED`: the same applies to some of the payouts, and the others are resolved.
     - `UNAVAILABLE`: some payouts are left. Repeat the request.
+    """
+
+    GetPayoutEvidence: _PayoutServiceGetPayoutEvidenceType
+    """Returns what stops the payout runs of a bank, and what the first run after a recovery must confirm."""
+
+    ResolveDebits: _PayoutServiceResolveDebitsType
+    """Closes debits that name a payout or a run without matching it, such as those of a run that a recovery has lost.
+    No dismissal closes such a debit. The withdrawals, the payouts and the loss must add up to the debits, less the
+    credits among the entries.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: the amounts do not add up, or an account is not at the entries' bank.
+    - `NOT_FOUND`: an entry or a payout does not exist.
+    - `FAILED_PRECONDITION`: an entry or a payout cannot be resolved in this way, a wallet cannot cover its
+      withdrawal, or the request is waiting for a second operator (see `ProposalService`).
+    - `ABORTED` or `UNAVAILABLE`: some steps are left, and the entries stay open. Repeat the request.
     """
 
 PayoutServiceAsyncStub: typing_extensions.TypeAlias = PayoutServiceStub[
@@ -585,6 +656,14 @@ PayoutServiceAsyncStub: typing_extensions.TypeAlias = PayoutServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.payout_pb2.ResolvePayoutsRequest,
         interbank.v1.payout_pb2.ResolvePayoutsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payout_pb2.GetPayoutEvidenceRequest,
+        interbank.v1.payout_pb2.GetPayoutEvidenceResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.payout_pb2.ResolveDebitsRequest,
+        interbank.v1.payout_pb2.ResolveDebitsResponse,
     ],
 ]
 
@@ -675,7 +754,8 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         """Stores what `PreviewPayoutRun` returns as a planned run, which moves no money and never changes. A run has at
         most 5,000 payouts, and lapses after two days, or when a later plan for the same bank and window is started.
 
-        Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay.
+        Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay or, with the reason
+        `PAYOUTS_STOPPED`, if `GetPayoutEvidence` has entries or lacks statements.
         """
 
     @abc.abstractmethod
@@ -693,7 +773,8 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
 
         - `NOT_FOUND`: the run does not exist.
         - `FAILED_PRECONDITION`: the plan is too old, or the request is waiting for a second operator (see
-          `ProposalService`).
+          `ProposalService`). A run that has not been started is also refused with the reason `PAYOUTS_STOPPED`, as
+          in `PlanPayoutRun`, and with `RECOVERY_UNCONFIRMED` if `recovery_confirmation` is missing or outdated.
         - `UNAVAILABLE`: some payouts are left. Repeat the request.
         """
 
@@ -755,6 +836,7 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         - `FAILED_PRECONDITION`: the run is not sealed, or has no transfer. With the reason `FILE_OBSOLETE`, one of its
           payouts is resolved, in doubt or erased. With `FILE_EXECUTED`, a statement shows that the bank has acted on
           the run. With `ALREADY_DOWNLOADED`, the run has other downloads than `known_downloads` says.
+        - `FAILED_PRECONDITION`, with the reason `PAYOUTS_STOPPED`: `GetPayoutEvidence` has entries.
         - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and no shipment is
           known to contain the sealed run yet.
         - `DATA_LOSS`: the records no longer give the file that was sealed.
@@ -783,16 +865,46 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         in doubt was paid, by the bank or by hand, a discarded withdrawal is made again. Otherwise, its money stays in
         the wallet or returns to it. The bank transfers that the doubt's freeze has declined are credited first.
 
-        A payout that its wallet cannot cover stays in doubt without `accept_loss`, and also while a bank transfer or
-        another payout may still add money to that wallet.
+        A payout that its wallet cannot cover stays in doubt without `loss_minor`, and also while a bank transfer or a
+        missing statement may still add money to that wallet. If another payout of the account may do so, the answer
+        is stored as `pending_resolution`, and is carried out when that payout is resolved.
 
         Errors:
 
         - `NOT_FOUND`: a payout or a run does not exist.
         - `FAILED_PRECONDITION`: no payout was resolved, because of its state or because its bank has declined, or the
-          request is waiting for a second operator (see `ProposalService`).
+          request is waiting for a second operator (see `ProposalService`). With the reason `PAYOUTS_STOPPED`, an open
+          reversal may have recalled the money. With `MAYBE_PAID`, each field violation has the ID of a debit that may
+          have paid a payout that would be put back.
         - `ABORTED`: the same applies to some of the payouts, and the others are resolved.
         - `UNAVAILABLE`: some payouts are left. Repeat the request.
+        """
+
+    @abc.abstractmethod
+    def GetPayoutEvidence(
+        self,
+        request: interbank.v1.payout_pb2.GetPayoutEvidenceRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.payout_pb2.GetPayoutEvidenceResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.GetPayoutEvidenceResponse]]:
+        """Returns what stops the payout runs of a bank, and what the first run after a recovery must confirm."""
+
+    @abc.abstractmethod
+    def ResolveDebits(
+        self,
+        request: interbank.v1.payout_pb2.ResolveDebitsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.payout_pb2.ResolveDebitsResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.ResolveDebitsResponse]]:
+        """Closes debits that name a payout or a run without matching it, such as those of a run that a recovery has lost.
+        No dismissal closes such a debit. The withdrawals, the payouts and the loss must add up to the debits, less the
+        credits among the entries.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: the amounts do not add up, or an account is not at the entries' bank.
+        - `NOT_FOUND`: an entry or a payout does not exist.
+        - `FAILED_PRECONDITION`: an entry or a payout cannot be resolved in this way, a wallet cannot cover its
+          withdrawal, or the request is waiting for a second operator (see `ProposalService`).
+        - `ABORTED` or `UNAVAILABLE`: some steps are left, and the entries stay open. Repeat the request.
         """
 
 def add_PayoutServiceServicer_to_server(servicer: PayoutServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

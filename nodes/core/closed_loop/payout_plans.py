@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from interbank.money import PAYMENT_MAX
 from nodes.core.closed_loop.batches import Funds
 from nodes.core.closed_loop.payout_destinations import held_until_us, is_void
+from nodes.core.closed_loop.payout_resolutions import keeps_out_of_runs
 from nodes.core.closed_loop.payouts import (
     DestinationSource,
     LeftOut,
@@ -107,7 +108,7 @@ def find_obstacle(run: PayoutRun, payout: Payout, payee: Payee, started_runs: Co
         for other in payee.payouts
         if (other.bank, other.replaces) == (payout.bank, payout.replaces)
     )
-    is_in_doubt = any(it.bank == payout.bank and state_of(it) is PayoutState.IN_DOUBT for it in payee.payouts)
+    is_in_doubt = any(it.bank == payout.bank and keeps_out_of_runs(it) for it in payee.payouts)
     obstacles = (
         (is_in_doubt, LeftOut.IN_DOUBT),
         (not payout.replaces and user.merchant and user.merchant.is_cashier, LeftOut.CASHIER),

@@ -3,9 +3,12 @@
 resolution          applies to                       moves
 PUT_BACK            open, returned                   a deposit, or it is owed again if the account is closed
 PAID_BY_HAND        open, returned, owed, in doubt   a withdrawal, if a recovery has discarded the first one
-BANK_PAID           in doubt                         the same
+BANK_PAID           in doubt                         the same, or nothing if it has come back
 BANK_DID_NOT_PAY    in doubt                         as for PUT_BACK, unless the withdrawal was discarded
 """
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
@@ -20,7 +23,8 @@ from nodes.core.closed_loop.payouts import (
 from nodes.core.models import Decision, Kind
 from nodes.core.validation import format_payment_id
 
-_UNPAID = PayoutResolution.PUT_BACK, PayoutResolution.BANK_DID_NOT_PAY
+UNPAID = PayoutResolution.PUT_BACK, PayoutResolution.BANK_DID_NOT_PAY
+"""The resolutions after which the owner can receive the money again."""
 APPLIES_TO = {
     PayoutResolution.PUT_BACK: (PayoutState.OPEN, PayoutState.RETURNED),
     PayoutResolution.PAID_BY_HAND: (
@@ -42,14 +46,14 @@ def to_words(member: PayoutState | PayoutResolution) -> str:
 
 def is_resolved(payout: Payout, resolution: PayoutResolution) -> bool:
     """Return whether a request for ``resolution`` has nothing left to do."""
-    is_owed_again = payout.resolution is PayoutResolution.OWED_AGAIN and resolution in _UNPAID
+    is_owed_again = payout.resolution is PayoutResolution.OWED_AGAIN and resolution in UNPAID
     return payout.resolution is resolution or is_owed_again
 
 
 def find_obstacle(payout: Payout, run: PayoutRun | None, resolution: PayoutResolution) -> str:
     """Return why a payout cannot be resolved in this way, or an empty string."""
     if payout.pending_resolution not in (PayoutResolution.NONE, resolution):
-        return f'its resolution as "{to_words(payout.pending_resolution)}" was interrupted, so repeat that one'
+        return f'its resolution as "{to_words(payout.pending_resolution)}" is not complete, so repeat that one'
     if (state := state_of(payout)) not in APPLIES_TO[resolution]:
         return f"it is {to_words(state)}"
     if run and not run.sealed_at_us:
@@ -61,9 +65,50 @@ def find_obstacle(payout: Payout, run: PayoutRun | None, resolution: PayoutResol
 
 def transaction_for(payout: Payout, resolution: PayoutResolution) -> Kind | None:
     """Return the kind of transaction that a resolution needs, or None if the wallet is already right."""
-    if resolution in _UNPAID:
+    if resolution in UNPAID:
         return Kind.DEPOSIT if payout.withdrawal_id else None
     return None if payout.withdrawal_id else Kind.WITHDRAWAL
+
+
+def stays_returned(payout: Payout, resolution: PayoutResolution) -> bool:
+    """Return whether a payout still needs a put-back or a payment by hand after this resolution.
+
+    Only that second answer moves its money. Its wallet may be empty because a later payout has paid it.
+    """
+    return resolution is PayoutResolution.BANK_PAID and bool(payout.returned_date)
+
+
+def find_lacking(
+    payouts: Iterable[Payout], resolution: PayoutResolution, funds: Mapping[str, int]
+) -> dict[Payout, int]:
+    """Return what the wallets lack of each withdrawal. ``funds`` has the available minor units by account."""
+    left, lacking = Counter(funds), {}
+    for payout in payouts:
+        if transaction_for(payout, resolution) is Kind.WITHDRAWAL and not stays_returned(payout, resolution):
+            if left[payout.account] < payout.amount_minor:
+                lacking[payout] = payout.amount_minor - max(0, left[payout.account])
+            left[payout.account] -= payout.amount_minor
+    return lacking
+
+
+def is_paid(payout: Payout) -> bool:
+    """Return whether staff have recorded that a payout has reached its owner."""
+    return bool(payout.resolution) and state_of(payout) in (PayoutState.SENT, PayoutState.PAID_BY_HAND)
+
+
+def resolution_as_paid(payout: Payout) -> PayoutResolution:
+    """Return the resolution which records that a payout has reached its owner."""
+    if payout.pending_resolution not in (PayoutResolution.NONE, *UNPAID):
+        return payout.pending_resolution
+    if state_of(payout) is PayoutState.IN_DOUBT and not payout.returned_date:
+        return PayoutResolution.BANK_PAID
+    return PayoutResolution.PAID_BY_HAND
+
+
+def keeps_out_of_runs(payout: Payout) -> bool:
+    """Return whether staff have yet to say if the owner has received money that may be in her wallet."""
+    state = state_of(payout)
+    return state is PayoutState.IN_DOUBT or (state is PayoutState.RETURNED and not payout.withdrawal_id)
 
 
 def needs_freeze(payout: Payout) -> bool:
@@ -88,6 +133,11 @@ def with_withdrawal(payout: Payout, withdrawal: Decision | None) -> Payout:
         withdrawn_at_us=withdrawal.decided_at_us,
         shortfall_minor=payout.amount_minor - withdrawal.transaction.amount_minor,
     )
+
+
+def without_intent(payout: Payout) -> Payout:
+    """Return a payout whose pending resolution has been given up."""
+    return replace(payout, pending_resolution=PayoutResolution.NONE, is_cash=False)
 
 
 def with_resolution(

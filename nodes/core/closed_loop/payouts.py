@@ -26,6 +26,8 @@ _MARKERS = {
 """The bytes after the payout's ID in a payment ID. A deposit puts it back, and a freeze marks a doubt."""
 _END_TO_END_PREFIX = "PAYOUT"
 _END_TO_END_ID = re.compile(rf"{_END_TO_END_PREFIX}([0-9A-F]{{{2 * PAYOUT_ID_BYTES}}})")
+_MESSAGE_PREFIX = "RUN"
+_MESSAGE_ID = re.compile(rf"{_MESSAGE_PREFIX}([0-9A-F]{{{2 * PAYOUT_ID_BYTES}}})")
 
 
 class DestinationSource(IntEnum):
@@ -271,6 +273,17 @@ def is_reserved_for_payouts(payment_id: bytes) -> bool:
 def end_to_end_id(payout_id: str) -> str:
     """Return the 30 letters and digits that identify a payout's transfer at the real bank."""
     return _END_TO_END_PREFIX + payout_id.upper()
+
+
+def message_id_of(run_id: str) -> str:
+    """Return the 27 letters and digits that identify a run's file at the real bank."""
+    return _MESSAGE_PREFIX + run_id.upper()
+
+
+def find_run_id(text: str) -> str:
+    """Like `find_payout_id`, for the run whose `message_id_of` is in a text."""
+    found = _MESSAGE_ID.search("".join(text.split()).upper())
+    return found[1].lower() if found else ""
 
 
 def find_payout_id(text: str) -> str:

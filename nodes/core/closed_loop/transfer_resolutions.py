@@ -6,6 +6,7 @@ except for those that somebody must first look up in the online banking.
 
 from interbank.money import PAYMENT_MAX
 from nodes.core.closed_loop.bank_transfers import DEBIT_STATES, BankTransfer, State
+from nodes.core.closed_loop.payout_evidence import is_unexplained_payment
 
 SEVERAL_MAX = 10_000
 """The most entries that one request resolves."""
@@ -32,6 +33,8 @@ def find_obstacle(transfer: BankTransfer, state: State, *, is_dismissal: bool) -
 def may_dismiss_with_others(transfer: BankTransfer, state: State) -> bool:
     """Return whether an entry is waiting, and can be dismissed without a decision of its own."""
     if state in (State.CREDITED, State.DISMISSED) or find_obstacle(transfer, state, is_dismissal=True):
+        return False
+    if is_unexplained_payment(transfer):
         return False
     return not transfer.is_possible_duplicate or state not in (State.POSSIBLE_DUPLICATE, State.DECLINED)
 

@@ -5,13 +5,15 @@ from typing import Any
 from msgspec.structs import replace
 
 from nodes.common.clock import clock
+from nodes.core.closed_loop.bank_transfers import BankTransfer, State
 from nodes.core.closed_loop.payouts import DestinationSource, Payout, PayoutDestination, PayoutRun, new_payout_id
 from nodes.gateway.services.payouts.pain import digest_file, write_file
 from nodes.storage.gateway_changes import GatewayChanges
-from nodes.storage.gateway_tables import save_payouts
+from nodes.storage.gateway_tables import save_bank_transfers, save_payouts
 
 _PLANNED, _SEALED, _OWED = (new_payout_id(bytes([number]) * 12) for number in (1, 2, 3))
 _PAYEE = {"iban": "DE02120300000000202051", "holder": "Bob Roe", "bank": "HDFC"}
+_DEBIT = "d" * 32
 _BY_STAFF = {"actor": "priya", "reason": "why"}
 
 OF_MEMBERS = "GetPayoutStatus", "RequestPayout", "CancelPayoutRequest"
@@ -29,6 +31,9 @@ REQUESTS: dict[str, dict[str, Any]] = {
     "GetPayoutRun": {"run_id": _SEALED},
     "ListPayouts": {"run_id": _SEALED, "user": "bob", "states": ["PAYOUT_STATE_OPEN"]},
     "DownloadPayoutFile": {"run_id": _SEALED, "actor": "priya"},
+    "GetPayoutEvidence": {"bank": "HDFC"},
+    "ResolveDebits": _BY_STAFF
+    | {"entry_ids": [_DEBIT], "withdrawals": [{"account": "alice@ICICI", "amount_minor": 1}], "loss_minor": 1},
     "RecordShipment": {"timeline": 1, "serial": 1},
     "ResolvePayouts": _BY_STAFF | {"payout_ids": [_SEALED], "resolution": "PAYOUT_RESOLUTION_PAID_BY_HAND"},
 }
@@ -47,4 +52,8 @@ def make_records() -> GatewayChanges:
     sealed = replace(plan, id=_SEALED, currency="EUR", sealed_at_us=now_us, message_id="RUN", pain_version="09")
     sealed = replace(sealed, debtor_iban="DE89370400440532013000")
     sealed = replace(sealed, file_digest=digest_file(write_file(sealed, [paid])))
-    return save_payouts([planned, paid, owed], [plan, sealed], [request])
+    # It belongs to another bank, so that it stops none of the other requests.
+    debit = BankTransfer(_DEBIT, iban, "ICICI", "2027-01-05", 2, "INR", False, False, "", "", "")
+    debit = replace(debit, payout_reference="lost", payout_state=int(State.PAYOUT_MISMATCH))
+    payouts = save_payouts([planned, paid, owed], [plan, sealed], [request])
+    return GatewayChanges(rows=[*payouts.rows, *save_bank_transfers([debit]).rows])

@@ -13,7 +13,7 @@ from interbank.names import USER_NAME_RULE, is_user_name
 from interbank.sanitize import escape_unprintable, quote
 from interbank.v1 import bank_statement_pb2 as pb
 from nodes.core.closed_loop.bank_transfers import ENTRIES_MAX, BankTransfer, StatementEntry
-from nodes.core.closed_loop.payouts import find_payout_id
+from nodes.core.closed_loop.payouts import find_payout_id, find_run_id
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.statement_parts import Part, Statement
 from nodes.core.closed_loop.statement_refusals import CorrectionOrder
@@ -107,8 +107,10 @@ def _parse_entry(entry: pb.BankStatementEntry, field: str) -> StatementEntry:
     references = find_references(texts[0])
     reference = references.pop() if len(references) == 1 else ""
     order = _one_line(entry.end_to_end_id), _one_line(entry.counterparty_iban), _one_line(entry.file_ids)
-    payout_id = find_payout_id(order[0]) or find_payout_id(texts[0])
-    about = bank_reference, *texts, entry.is_return, reference, *order, payout_id
+    named_id = find_payout_id(order[0]) or find_payout_id(texts[0])
+    if not (named_id or entry.is_credit or entry.is_reversal or entry.is_return):
+        named_id = find_run_id(f"{order[2]}/{order[0]}/{texts[0]}")  # A recovery may have lost that run.
+    about = bank_reference, *texts, entry.is_return, reference, *order, named_id
     return StatementEntry(entry.booking_date, *money, *flags, *about, batch_number=entry.batch_number)
 
 

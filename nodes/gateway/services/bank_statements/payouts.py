@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from nodes.core.closed_loop.bank_transfers import BankTransfer, StatementEntry
 from nodes.core.closed_loop.payout_entries import Run, match_payouts, may_concern_payouts, name_entry
-from nodes.core.closed_loop.payouts import Payout
+from nodes.core.closed_loop.payouts import UNSETTLED, Payout, PayoutDestination
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.errors import RETRY_AFTER_S, Unavailable
@@ -52,6 +52,23 @@ async def _read_runs(engine: PaymentEngine) -> dict[str, list[Run]]:
     return await engine.query(read)
 
 
+async def _read_owners(engine: PaymentEngine, bank: str) -> dict[str, str]:
+    """Return the account that is paid out to each IBAN, or an empty string if there are several."""
+
+    async def read_destinations(after: str, state: ReadState) -> list[PayoutDestination]:
+        return await state.store.tables.payouts.destinations(after, _PAGE)
+
+    unsettled = await engine.read(lambda state: state.store.tables.payouts.in_states(UNSETTLED))
+    pairs, after = {(payout.iban, payout.account) for payout in unsettled if payout.bank == bank}, ""
+    while page := await engine.read(partial(read_destinations, after)):
+        pairs |= {(row.iban, f"{row.user}@{bank}") for row in page if row.bank == bank}
+        after = page[-1].user
+    owners: dict[str, str] = {}
+    for iban, account in pairs:
+        owners[iban] = "" if iban in owners or not iban else account
+    return owners
+
+
 async def find_marks(
     engine: PaymentEngine, bank: str, transfers: Iterable[BankTransfer], entries: Mapping[str, StatementEntry]
 ) -> Marks:
@@ -82,7 +99,9 @@ async def find_marks(
     entry_ids = {key for payout in payouts.values() for key in (payout.sent_entry_id, payout.return_entry_id)}
     for page in pages([*entry_ids - {""}], _PAGE):
         references |= await engine.read(partial(read_references, page))
-    changed, marked = await asyncio.to_thread(match_payouts, wanted, entries, runs, payouts, references)
+    is_any_unknown = bool(entries and {*names} - {"", *payouts, *(run.id for run in runs)})
+    owners = await _read_owners(engine, bank) if is_any_unknown else {}
+    changed, marked = await asyncio.to_thread(match_payouts, wanted, entries, runs, payouts, references, owners)
     return Marks(changed, marked, {payout.id: payouts[payout.id] for payout in marked})
 
 

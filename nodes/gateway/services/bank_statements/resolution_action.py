@@ -14,13 +14,23 @@ from nodes.core.closed_loop.batches import describe_largest, is_final_decline
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
-from nodes.gateway.services.bank_statements.resolutions import Choice, Request, check_resolution, read_choices
+from nodes.gateway.services.bank_statements.resolutions import (
+    Choice,
+    Request,
+    check_resolution,
+    read_choices,
+    refuse_unexplained,
+)
 from nodes.gateway.services.bank_statements.steps import add_names, explain, start_step
-from nodes.gateway.services.proposals.action import DONE, Action, Description, Detail, Outcome, warn
+from nodes.gateway.services.proposals.action import DONE, Action, Description, Detail, Outcome, Scope, warn
 from nodes.gateway.services.proposals.premises import Premises
 from nodes.presentation.cautions import CHECK_LISTED_CREDITS, warn_of_dismissals, warn_of_transfer
 from nodes.presentation.declines import explain_decline
 from nodes.rpc.errors import FailedPrecondition
+
+
+async def _admit_one(request: pb.ResolveTransferRequest, scope: Scope) -> None:
+    refuse_unexplained(await read_choices(scope.engine, request))
 
 
 async def _describe_one(request: pb.ResolveTransferRequest, engine: PaymentEngine) -> Description:
@@ -152,6 +162,7 @@ RESOLVE_TRANSFER = Action(
     subject=lambda request: f"the bank transfer {request.id}",
     describe=lambda request, scope: _describe_one(request, scope.engine),
     restate=_describe_one,
+    admit=_admit_one,
     effect=lambda request: split_account(request.account),
     premises=_read_premises,
     judge=_judge_one,

@@ -14,6 +14,7 @@ from interbank.names import split_account
 from interbank.v1 import bank_statement_pb2 as pb
 from nodes.core.closed_loop import transfer_resolutions as rules
 from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition, State
+from nodes.core.closed_loop.payout_evidence import is_unexplained_payment
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
@@ -101,6 +102,20 @@ def check_decision(choice: Choice) -> None:
         raise _refuse(choice, f"has already been credited to {item.account}")
 
 
+def refuse_unexplained(choices: Sequence[Choice]) -> None:
+    """Raise `FailedPrecondition` for a debit that only `ResolveDebits` closes.
+
+    It applies to new requests, so that a proposal which release 3.2 has stored can still be accepted.
+    """
+    for choice in choices:
+        if choice.item.is_open and is_unexplained_payment(choice.transfer):
+            raise _refuse(
+                choice,
+                "may have paid money that is still in a wallet, so it cannot be dismissed: say whom it has paid,"
+                " under Payouts or with `cluster payout resolve-debits`",
+            )
+
+
 async def _check_single(engine: PaymentEngine, choice: Choice, *, despite_reversal: bool) -> None:
     transfer = choice.transfer
     if choice.disposition:
@@ -122,6 +137,7 @@ def _check_among_others(choice: Choice) -> None:
         raise _refuse(choice, "has already been dismissed with another answer")
     may_join = rules.may_credit_with_others if choice.account else rules.may_dismiss_with_others
     if not may_join(transfer, item.state):
+        refuse_unexplained([choice])
         raise _refuse(choice, "needs a decision of its own: open it under Top-ups")
     if choice.account:
         if choice.account != item.account:

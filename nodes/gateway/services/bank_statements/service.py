@@ -49,7 +49,13 @@ from nodes.gateway.services.bank_statements.outcomes import (
 )
 from nodes.gateway.services.bank_statements.payouts import Marks, match_recorded_entries
 from nodes.gateway.services.bank_statements.resolution_action import RESOLVE_TRANSFER, RESOLVE_TRANSFERS
-from nodes.gateway.services.bank_statements.resolutions import Choice, Request, check_resolution, reopen_reversals
+from nodes.gateway.services.bank_statements.resolutions import (
+    Choice,
+    Request,
+    check_resolution,
+    refuse_unexplained,
+    reopen_reversals,
+)
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payments.submitter import actor_of
 from nodes.gateway.services.proposals.action import current_approval, runs
@@ -197,6 +203,8 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
         request.actor = actor_of(current_caller(), request.actor)
         async with self._exclusively():
             choices = await check_resolution(self._engine, request)
+            if not current_approval.get():
+                refuse_unexplained(choices)
             for choice in choices:
                 self._audit_choice(choice, request)
             if choices[0].account:
@@ -231,6 +239,13 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
                 [(it, account) for it, account in due if account == accounts[it.id]], actor, others
             )
             await self._record_outcomes(items)
+
+    async def close_explained(self, entry_ids: Iterable[str]) -> None:
+        """Dismiss the open ones among some entries, once `ResolveDebits` has accounted for their money."""
+        async with self._exclusively():
+            items, now_us = await find_items(self._engine, entry_ids), self._engine.clock.now_us()
+            left = [(item, item.transfer) for item in items.values() if item.transfer and item.is_open]
+            await self._record([item.updated(transfer.dismiss(now_us), item.outcome) for item, transfer in left])
 
     @asynccontextmanager
     async def _exclusively(self) -> AsyncIterator[None]:

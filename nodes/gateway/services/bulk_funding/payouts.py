@@ -16,6 +16,7 @@ from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.bulk_funding.attempts import scan_committed
 from nodes.gateway.services.payments.lookup import find_window
+from nodes.gateway.services.payouts.evidence import require_startable
 from nodes.gateway.services.settlement.accounts import list_window_accounts
 from nodes.rpc.errors import FailedPrecondition
 from nodes.storage.copy import pages
@@ -66,6 +67,9 @@ async def check_payout(engine: PaymentEngine, batch: Batch, proposed_after: int 
     Raises `FailedPrecondition` if a row that is left exceeds what its account is owed, or another `RpcError`.
     For an accepted proposal, pass ``proposed_after``, so that the rows that it does not try again are ignored.
     """
+    if not any(progress.decision for progress in batch.rows):  # Like a run, a list that has begun can be finished.
+        for bank in {progress.row.account.partition("@")[2] for progress in batch.rows}:
+            await engine.query(partial(require_startable, bank, ""))
     owed_minor = await find_owed(engine, batch.window)
     for progress in batch.rows:
         if (

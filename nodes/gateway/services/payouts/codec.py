@@ -62,6 +62,7 @@ def payout_to_proto(payout: Payout, name: str = "") -> pb.Payout:
         sent_date=payout.sent_date,
         returned_date=payout.returned_date,
         resolution=_number(payout.resolution),
+        pending_resolution=_number(payout.pending_resolution),
         resolved_at=_time(payout.resolved_at_us),
         resolved_by=payout.resolved_by,
         is_cash=payout.is_cash,

@@ -21,6 +21,7 @@ from nodes.core.closed_loop.payouts import (
     PayoutDestination,
     PayoutRun,
     PayoutState,
+    message_id_of,
     new_payout_id,
 )
 from nodes.gateway.access import Access
@@ -31,6 +32,7 @@ from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.bulk_funding.payouts import find_owed
 from nodes.gateway.services.bulk_funding.preview import read_bank
 from nodes.gateway.services.payouts.codec import run_to_proto
+from nodes.gateway.services.payouts.evidence import require_plannable
 from nodes.gateway.services.payouts.records import (
     PAGE,
     describe_payouts,
@@ -68,7 +70,8 @@ async def plan(
 ) -> pb.PayoutRun:
     """Store a planned run, and return it. Raises `RpcError`."""
     run_id = secrets.token_hex(PAYOUT_ID_BYTES)
-    run = replace(_draft_run(access, request, actor), id=run_id, message_id=f"RUN{run_id.upper()}")
+    run = replace(_draft_run(access, request, actor), id=run_id, message_id=message_id_of(run_id))
+    await engine.query(partial(require_plannable, run.bank))
     payouts = [
         replace(payout, id=new_payout_id(secrets.token_bytes(PAYOUT_ID_BYTES)))
         for payout in await _draft_payouts(engine, run, request)

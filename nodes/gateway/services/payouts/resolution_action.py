@@ -1,29 +1,27 @@
 """The operator's action that resolves payouts (`nodes.gateway.services.proposals.action`)."""
 
-from collections import Counter
-from collections.abc import Iterator
+from collections import Counter, defaultdict
 from functools import partial
 
 from interbank.money import format_money
 from interbank.v1.payout_pb2 import ResolvePayoutsRequest
 from interbank.v1.proposal_pb2 import STEP_STATE_DONE, STEP_STATE_LEFT, ProposalStep
 from nodes.core.closed_loop import payout_resolutions as rules
-from nodes.core.closed_loop.batches import limit
+from nodes.core.closed_loop.batches import limit, shorten
 from nodes.core.closed_loop.payouts import Payout, PayoutResolution, PayoutState, end_to_end_id, state_of
-from nodes.core.models import Kind
+from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.people import read_owner_names
-from nodes.gateway.services.payouts.resolutions import (
+from nodes.gateway.services.payouts import wallets
+from nodes.gateway.services.payouts.freezes import find_frozen_out
+from nodes.gateway.services.payouts.returns import check_evidence
+from nodes.gateway.services.payouts.selection import (
     Selection,
+    check_loss_is_stated,
     explain_problems,
-    find_frozen_out,
-    read_balances,
-    read_open_transfers,
-    refuse_losses,
     select_payouts,
 )
-from nodes.gateway.services.payouts.returns import check_returns
-from nodes.gateway.services.proposals.action import Action, Description, Scope, warn
+from nodes.gateway.services.proposals.action import Action, Description, Detail, Premises, Scope, warn
 from nodes.rpc.errors import FailedPrecondition
 
 _WITHDRAWN_AGAIN = "Money that a recovery has returned to a wallet is withdrawn again."
@@ -39,122 +37,204 @@ _TEXTS = {
 
 
 async def _describe(request: ResolvePayoutsRequest, scope: Scope) -> Description:
-    engine, money = scope.engine, partial(format_money, currency=scope.access.currency)
+    check_loss_is_stated(request)
+    selection = await scope.engine.read(partial(select_payouts, request))
+    # Otherwise, an operator could download the file after the approver has read that nobody has.
+    undownloaded = {run.id for run in selection.runs.values() if not run.downloads}
+    request.undownloaded_run_ids[:] = sorted({*request.undownloaded_run_ids, *undownloaded})
+    return await _describe_now(request, scope.engine)
+
+
+async def _describe_now(request: ResolvePayoutsRequest, engine: PaymentEngine) -> Description:
+    settings = await engine.read(lambda state: state.store.registry.newest_banks())
+    currency = settings.currency if settings else ""
     selection = await engine.read(partial(select_payouts, request))
     selection.require_possible()
     if not (left := selection.left):
         raise FailedPrecondition("there is no payout left to which this resolution applies")
-    # Otherwise, an operator could download the file after the approver has read that nobody has.
-    undownloaded = {run.id for run in selection.runs.values() if not run.downloads}
-    request.undownloaded_run_ids[:] = sorted({*request.undownloaded_run_ids, *undownloaded})
-    accounts = await engine.read(lambda state: state.store.tables.real_accounts.read_rows())
-    known = {
-        bank: max((it.imported_through for it in accounts if it.bank == bank), default="")
-        for bank in sorted({payout.bank for payout in left})
-    }
-    states = Counter(rules.to_words(state_of(payout)) for payout in left)
-    title, effect = _TEXTS[selection.resolution]
-    if selection.resolution is PayoutResolution.PAID_BY_HAND and any(map(rules.needs_freeze, left)):
-        effect += f" {_WITHDRAWN_AGAIN} {_UNFROZEN}"
+    evidence = await engine.read(partial(check_evidence, request, left))
+    forecast = await wallets.forecast(engine, selection, currency)
+    forecast.require_loss(request.loss_minor, currency)
+    details = await _describe_payouts(request, selection, engine)
+    loss_minor = forecast.shortfalls.loss_minor if request.accept_loss else request.loss_minor
+    if loss_minor:
+        details.append(("Loss", format_money(loss_minor, currency)))
+    if deferred := await wallets.read_deferred(engine, selection):
+        texts = [f"{format_money(payout.amount_minor, currency)} from {payout.account}" for payout in deferred]
+        details.append(("Withdrawn afterwards", f"{shorten(texts)}, for payouts that are recorded as paid"))
+    details += [("Effect", _describe_effect(selection)), ("Reason", request.reason)]
+    details += warn(
+        _warn_of_second_payment(selection),
+        *evidence,
+        _warn_of_credits(forecast, currency),
+        *_warn_of_shortfalls(loss_minor, selection, forecast.shortfalls, currency),
+        _warn_of_closed_accounts(selection, forecast),
+    )
+    owners = f"the payout of {left[0].account}" if len(left) == 1 else f"{len(left):,} payouts"
+    total = format_money(sum(payout.amount_minor for payout in left), currency)
+    return Description(_TEXTS[selection.resolution][0].format(f"{owners} ({total})"), details)
+
+
+async def _describe_payouts(
+    request: ResolvePayoutsRequest, selection: Selection, engine: PaymentEngine
+) -> list[Detail]:
+    states = Counter(rules.to_words(state_of(payout)) for payout in selection.left)
     details = [("Payouts", ", ".join(f"{count:,} {state}" for state, count in states.items()))]
     for run in sorted(selection.runs.values(), key=lambda run: run.id):
         download = "has been downloaded" if run.downloads else "has not been downloaded"
         details.append(("File", f"The file of the run {run.id} {download}."))
-    for bank, day in known.items():
+    accounts = await engine.read(lambda state: state.store.tables.real_accounts.read_rows())
+    for bank in sorted({payout.bank for payout in selection.left}):
+        day = max((account.imported_through for account in accounts if account.bank == bank), default="")
         details.append(("Statements", f"{bank}: " + (f"imported through {day}" if day else "none is imported")))
     if selection.resolution is PayoutResolution.PAID_BY_HAND:
         details.append(("Paid in cash", "Yes" if request.is_cash else "No"))
-    if request.accept_loss:
-        details.append(("Loss", "Whatever a wallet lacks is recorded as a loss."))
-    details += [("Effect", effect), ("Reason", request.reason)]
-    owners = f"the payout of {left[0].account}" if len(left) == 1 else f"{len(left):,} payouts"
-    total = money(sum(payout.amount_minor for payout in left))
-    doubts = await engine.read(partial(check_returns, left))
-    wallets = await _warn_of_wallets(request, selection, scope)
-    warnings = warn(*_warn_of_second_payment(selection), *doubts, *wallets)
-    return Description(title.format(f"{owners} ({total})"), details + warnings)
+    if request.unrelated_debit_ids:
+        details.append(("Debits said to be unrelated", f"{len({*request.unrelated_debit_ids}):,}"))
+    return details
 
 
-async def _warn_of_wallets(request: ResolvePayoutsRequest, selection: Selection, scope: Scope) -> list[str]:
-    """Describe the credits and the shortfalls. Raises `FailedPrecondition` if every payout would stay in doubt."""
-    engine, currency, resolution = scope.engine, scope.access.currency, selection.resolution
-    doubts, money = [it for it in selection.left if it.is_in_doubt], partial(format_money, currency=currency)
-    balances = await read_balances(engine, doubts)
-    funds = Counter({account: balance.available_minor for account, balance in balances.items()})
-    transfers = await find_frozen_out(engine, await read_open_transfers(engine, doubts))
-    for transfer in transfers:
-        funds[transfer.account] += transfer.amount_minor
-    shortfalls = {}
-    for payout in (it for it in doubts if rules.transaction_for(it, resolution) is Kind.WITHDRAWAL):
-        if (lack_minor := payout.amount_minor - max(0, funds[payout.account])) > 0:
-            shortfalls[payout] = lack_minor
-        funds[payout.account] -= payout.amount_minor
-    settled = {it.id for it in transfers} | {it.id for it in doubts if not it.returned_date}
-    refused = await refuse_losses(engine, request, shortfalls, currency, settled)
+def _describe_effect(selection: Selection) -> str:
+    effect, left = _TEXTS[selection.resolution][1], selection.left
+    if selection.resolution is PayoutResolution.PAID_BY_HAND and not all(it.withdrawal_id for it in left):
+        effect += f" {_WITHDRAWN_AGAIN} {_UNFROZEN}"
+    if any(rules.stays_returned(payout, selection.resolution) for payout in left):
+        effect += " A payout that has come back moves no money, and must then be put back or paid by hand."
+    return effect
+
+
+def _warn_of_second_payment(selection: Selection) -> str:
+    def may_be_on_its_way(payout: Payout) -> bool:
+        if state_of(payout) is PayoutState.IN_DOUBT:
+            return not payout.returned_date
+        run = selection.runs.get(payout.run_id)
+        return bool(state_of(payout) is PayoutState.OPEN and run and (run.downloads or not run.pain_version))
+
+    count = sum(map(may_be_on_its_way, selection.left))
+    if not count or selection.resolution is PayoutResolution.BANK_PAID:
+        return ""
+    return (
+        f"The bank may have received the order for {count:,} of these payouts, and no statement shows that it"
+        " has returned them. If it has sent them, or still sends them, their owners are PAID TWICE. Accept"
+        " this only if you have seen for yourself that the bank has rejected or never received them."
+    )
+
+
+def _warn_of_credits(forecast: wallets.Forecast, currency: str) -> str:
+    if not forecast.credits:
+        return ""
+    texts = [
+        f"{format_money(it.amount_minor, currency)} of {it.booking_date} to {it.account}"
+        for it in forecast.credits
+    ]
+    return (
+        f"This first credits the bank transfers that were declined while these accounts were frozen:"
+        f" {shorten(texts)}. If you have sent one back, or deposited it by hand, dismiss it first."
+    )
+
+
+def _warn_of_shortfalls(
+    loss_minor: int, selection: Selection, shortfalls: wallets.Shortfalls, currency: str
+) -> list[str]:
+    """Describe the shortfalls. Raises `FailedPrecondition` if every payout would stay in doubt."""
+    refused = dict(shortfalls.refused)
+    if not loss_minor:
+        refused |= wallets.explain_losses(shortfalls.losses, shortfalls.loss_minor, currency)
     if len(refused) == len(selection.left) and not any(payout.pending_resolution for payout in refused):
         raise FailedPrecondition(explain_problems(refused))
     warnings = limit([f"The payout of {it.account} stays in doubt, because {why}." for it, why in refused.items()])
-    if transfers:
+    if shortfalls.deferred:
         warnings.append(
-            f"This first credits the bank transfers that were declined while these accounts were frozen"
-            f" ({len(transfers):,}, {money(sum(it.amount_minor for it in transfers))} in total). If you have sent"
-            " one back, or deposited it by hand, dismiss it first."
+            f"The money of {shorten([payout.account for payout in shortfalls.deferred])} is withdrawn only when"
+            " another payout of the same account has been put back."
         )
-    if losses := sorted(
-        ((minor, it.account) for it, minor in shortfalls.items() if it not in refused), reverse=True
-    ):
+    if loss_minor:
         warnings.append(
-            f"{money(sum(minor for minor, _ in losses))} is recorded as a LOSS. Do not repeat the discarded"
+            f"{format_money(loss_minor, currency)} is recorded as a LOSS. Do not repeat the discarded"
             " top-ups of these wallets afterwards, because their owners have received that money."
         )
-        warnings += limit([f"The wallet of {account} lacks {money(minor)}." for minor, account in losses])
-    closed = sum(bool(it.withdrawal_id) and it.account not in balances for it in doubts)
-    if closed and resolution in (PayoutResolution.PUT_BACK, PayoutResolution.BANK_DID_NOT_PAY):
-        warnings.append(
-            f"The accounts of {closed:,} of these payouts are closed, so a run that a recovery has lost may have"
-            " paid them without a trace. Look for later transfers to their owners, who would be PAID TWICE."
+        losses = sorted(((minor, payout.account) for payout, minor in shortfalls.losses.items()), reverse=True)
+        warnings += limit(
+            [f"The wallet of {name} lacks {format_money(minor, currency)}." for minor, name in losses]
         )
     return warnings
 
 
-def _warn_of_second_payment(selection: Selection) -> Iterator[str]:
-    def may_be_on_its_way(payout: Payout) -> bool:
-        run = selection.runs.get(payout.run_id)
-        is_open = state_of(payout) is PayoutState.OPEN and run and (run.downloads or not run.pain_version)
-        return bool(is_open or (state_of(payout) is PayoutState.IN_DOUBT and not payout.returned_date))
+def _warn_of_closed_accounts(selection: Selection, forecast: wallets.Forecast) -> str:
+    closed = [
+        it for it in selection.left if it.is_in_doubt and it.withdrawal_id and it.account not in forecast.balances
+    ]
+    if not closed or selection.resolution not in rules.UNPAID:
+        return ""
+    return (
+        f"The accounts of {len(closed):,} of these payouts are closed, so a run that a recovery has lost may have"
+        " paid them without a trace. Look for later transfers to their owners, who would be PAID TWICE."
+    )
 
-    count = sum(map(may_be_on_its_way, selection.left))
-    if count and selection.resolution is not PayoutResolution.BANK_PAID:
-        yield (
-            f"The bank may have received the order for {count:,} of these payouts, and no statement shows that it"
-            " has returned them. If it has sent them, or still sends them, their owners are PAID TWICE. Accept"
-            " this only if you have seen for yourself that the bank has rejected or never received them."
-        )
+
+async def _read_premises(request: ResolvePayoutsRequest, engine: PaymentEngine, access: Access) -> Premises:
+    selection = await engine.read(partial(select_payouts, request))
+    forecast = await wallets.forecast(engine, selection, access.currency)
+    resolution, shortfalls = selection.resolution, forecast.shortfalls
+    left = {payout.id for payout in selection.left if payout.pending_resolution is not resolution}
+    # The request's own steps change the accounts with which it has begun.
+    begun = {payout.account for payout in selection.payouts if payout.id not in left}
+    credited = defaultdict[str, list[str]](list)
+    for transfer in forecast.credits:
+        credited[transfer.account].append(transfer.id)
+    premises: dict[str, object] = {"the list of the payouts": sorted(payout.id for payout in selection.payouts)}
+    for payout in selection.left:
+        if payout.id in left:
+            premises[f"the payout {payout.id}"] = (
+                state_of(payout),
+                payout.return_entry_id,
+                bool(payout.withdrawal_id),
+            )
+        if payout.is_in_doubt and payout.account not in begun:
+            premises[f"the list of the transfers to credit to {payout.account}"] = sorted(credited[payout.account])
+            is_covered = payout not in shortfalls.refused and payout not in shortfalls.deferred
+            premises[f"the wallet for the payout {payout.id}"] = is_covered, shortfalls.losses.get(payout, 0)
+    if begun and request.run_id:  # A payout that the first attempt gave up may have left the run's selection.
+        del premises["the list of the payouts"]
+    return premises
 
 
 async def _list_steps(request: ResolvePayoutsRequest, engine: PaymentEngine, _: int) -> list[ProposalStep]:
     selection = await engine.read(partial(select_payouts, request))
     names = await read_owner_names(engine, {payout.account for payout in selection.payouts})
-
-    def to_step(payout: Payout) -> ProposalStep:
-        run, is_done = selection.runs.get(payout.run_id), rules.is_resolved(payout, selection.resolution)
-        notes = (
-            rules.to_words(state_of(payout)).capitalize(),
-            payout.sent_date and f"sent on {payout.sent_date}",
-            payout.returned_date and f"returned on {payout.returned_date}",
-            run and ("file downloaded" if run.downloads else "file not downloaded"),
-            end_to_end_id(payout.id),
+    transfers = await find_frozen_out(engine, await wallets.read_open_transfers(engine, selection.left))
+    steps = [
+        ProposalStep(
+            action="Credit a declined transfer",
+            account=transfer.account,
+            amount_minor=transfer.amount_minor,
+            note=" · ".join(filter(None, [transfer.booking_date, transfer.counterparty, transfer.text])),
+            state=STEP_STATE_LEFT,
         )
-        return ProposalStep(
-            action=rules.to_words(selection.resolution).capitalize(),
-            account=payout.account,
-            name=names.get(payout.account, ""),
-            amount_minor=payout.amount_minor,
-            note=" · ".join(note for note in notes if note),
-            state=STEP_STATE_DONE if is_done else STEP_STATE_LEFT,
-        )
+        for transfer in transfers
+    ]
+    steps += [_to_step(payout, selection) for payout in selection.payouts]
+    for step in steps:
+        step.name = names.get(step.account, "")
+    return steps
 
-    return [to_step(payout) for payout in selection.payouts]
+
+def _to_step(payout: Payout, selection: Selection) -> ProposalStep:
+    run, is_done = selection.runs.get(payout.run_id), rules.is_resolved(payout, selection.resolution)
+    notes = (
+        rules.to_words(state_of(payout)).capitalize(),
+        payout.sent_date and f"sent on {payout.sent_date}",
+        payout.returned_date and f"returned on {payout.returned_date}",
+        run and ("file downloaded" if run.downloads else "file not downloaded"),
+        end_to_end_id(payout.id),
+    )
+    return ProposalStep(
+        action=rules.to_words(selection.resolution).capitalize(),
+        account=payout.account,
+        amount_minor=payout.amount_minor,
+        note=" · ".join(note for note in notes if note),
+        state=STEP_STATE_DONE if is_done else STEP_STATE_LEFT,
+    )
 
 
 RESOLVE_PAYOUTS = Action(
@@ -162,5 +242,7 @@ RESOLVE_PAYOUTS = Action(
     subject=lambda _: "",
     describe=_describe,
     effect=lambda request: (request.run_id, sorted(request.payout_ids)),
+    restate=_describe_now,
+    premises=_read_premises,
     list_steps=_list_steps,
 )

@@ -14,8 +14,10 @@ from nodes.core.closed_loop.payout_plans import review_order
 from nodes.core.closed_loop.payouts import LeftOut, Note, Payout, PayoutRun, PayoutState, state_of
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import check_field
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.payments.payout_labels import find_month
+from nodes.gateway.services.payouts.evidence import describe_review, require_plannable
 from nodes.gateway.services.payouts.records import read_payouts, require_run
 from nodes.gateway.services.payouts.runs import abandon_run, check_plan, require_started
 from nodes.gateway.services.proposals.action import (
@@ -62,6 +64,13 @@ async def _describe(request: pb.StartPayoutRunRequest, scope: Scope) -> Descript
     if run.started_at_us:  # The books need the bank, which may still be down.
         details += [("Planned by", run.planned_by), *_describe_progress(run, payouts)]
     else:
+        review = await engine.query(partial(require_plannable, run.bank))
+        confirmation = review.confirmation if review else ""
+        is_current = request.recovery_confirmation in ("", confirmation)
+        check_field("recovery_confirmation", is_current, "is outdated: load the run's page again")
+        request.recovery_confirmation = confirmation
+        if review:
+            details += describe_review(review)
         details += await _describe_books(engine, run)
     for note in Note:
         if noted := [payout.account for payout in payouts if payout.notes & note]:

@@ -29,6 +29,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.bulk_funding.attempts import Series, load_series
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.bulk_funding.payouts import find_owed, payout_lock
+from nodes.gateway.services.payouts.evidence import require_startable
 from nodes.gateway.services.payouts.pain import digest_file, write_file
 from nodes.gateway.services.payouts.records import PAGE, load_payees, load_started_runs, read_payouts, require_run
 from nodes.gateway.services.proposals.action import after_first_commit
@@ -57,12 +58,18 @@ async def check_plan(run_id: str, state: ReadState) -> PayoutRun:
     return run
 
 
-async def start_run(engine: PaymentEngine, funder: Funder, run_id: str, actor: str) -> None:
-    """Do whatever is left of a run. Raises `RpcError`, which is `Unavailable` if a repeat can do more."""
+async def start_run(
+    engine: PaymentEngine, funder: Funder, run_id: str, actor: str, confirmation: str = ""
+) -> None:
+    """Do whatever is left of a run. Raises `RpcError`, which is `Unavailable` if a repeat can do more.
+
+    ``confirmation`` is the request's ``recovery_confirmation``.
+    """
 
     async def mark_started(state: GatewayState) -> PayoutRun:
         _require_records(state)
         if not (run := await check_plan(run_id, state)).started_at_us:
+            await require_startable(run.bank, confirmation, state)
             run = replace(run, started_at_us=clock.now_us(), started_by=actor)
             outdated = void_earlier_plans(run, await state.store.tables.payouts.unsealed_runs())
             await state.store.commit(save_payouts(runs=[run, *outdated]))

@@ -7,12 +7,14 @@ from interbank.v1 import payout_pb2 as pb
 from interbank.v1 import payout_pb2_grpc
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.fields import parse_actor
+from nodes.gateway.fields import check_field, parse_actor
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
 from nodes.gateway.services.payouts import plans, records
+from nodes.gateway.services.payouts.debit_action import RESOLVE_DEBITS
+from nodes.gateway.services.payouts.debits import list_evidence, resolve_debits
 from nodes.gateway.services.payouts.destinations import SET_PAYOUT_DESTINATION, Destinations
 from nodes.gateway.services.payouts.downloads import Downloads
 from nodes.gateway.services.payouts.resolution_action import RESOLVE_PAYOUTS
@@ -100,7 +102,7 @@ class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
         """Withdraw what is left of the planned amounts, and seal the run."""
         actor = parse_actor(actor_of(current_caller(), request.actor))
         self._audit.record(current_caller(), "start_payout_run", run=request.run_id, actor=actor)
-        await start_run(self._engine, self._funder, request.run_id, actor)
+        await start_run(self._engine, self._funder, request.run_id, actor, request.recovery_confirmation)
         self._note_change()
         return pb.StartPayoutRunResponse(
             run=await self._engine.read(partial(records.describe_run, request.run_id))
@@ -153,5 +155,21 @@ class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
         """Record what has become of payouts that the bank has rejected or returned."""
         try:
             return await self._resolver.resolve(request)
+        finally:
+            self._note_change()
+
+    async def GetPayoutEvidence(
+        self, request: pb.GetPayoutEvidenceRequest, context: Context
+    ) -> pb.GetPayoutEvidenceResponse:
+        """Return what stops the runs of a bank."""
+        banks = sorted(self._access.registry.banks)
+        check_field("bank", request.bank in banks, f"must be one of the cluster's banks: {', '.join(banks)}")
+        return await list_evidence(self._engine, request.bank)
+
+    @runs(RESOLVE_DEBITS)
+    async def ResolveDebits(self, request: pb.ResolveDebitsRequest, context: Context) -> pb.ResolveDebitsResponse:
+        """Record whom the debits that match no payout have paid, and close them."""
+        try:
+            return await resolve_debits(self._resolver, self._audit, request)
         finally:
             self._note_change()

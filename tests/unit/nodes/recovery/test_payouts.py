@@ -24,7 +24,7 @@ from nodes.core.closed_loop.payouts import (
 from nodes.core.history.step_back import Repair
 from nodes.core.ledger import AccountStatus
 from nodes.core.models import Kind
-from nodes.gateway.services.payouts.resolutions import find_status_change
+from nodes.gateway.services.payouts.freezes import find_status_change
 from nodes.storage.gateway_tables import save_payouts
 from orchestrator.backup.report import describe_plan
 from tests.support.every_kind import new_id, opening, order

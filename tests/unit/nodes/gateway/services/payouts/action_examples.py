@@ -2,9 +2,12 @@
 
 from unittest.mock import AsyncMock
 
+from msgspec.structs import replace
+
 from nodes.common.clock import clock
+from nodes.core.closed_loop.bank_transfers import BankTransfer, State
 from nodes.core.closed_loop.payouts import Payout, PayoutRun
-from nodes.storage.gateway_tables import save_payouts
+from nodes.storage.gateway_tables import save_bank_transfers, save_payouts
 from tests.support.gateway.action_examples import Example, Refused
 from tests.support.gateway.desk import AS_DAVE
 
@@ -41,9 +44,43 @@ async def add_started_runs(desk, _):
     return {}
 
 
+async def add_debits(desk, _):
+    """Store two debits of a lost run, and two claims that they may have paid."""
+    debit = BankTransfer("", "OURS", "HDFC", "2027-01-05", 20, "INR", False, False, "", "", "")
+    debit = replace(debit, payout_reference="lost", payout_state=int(State.PAYOUT_MISMATCH))
+    debits = [replace(debit, id=key * 32, booking_date=f"2027-01-0{key}") for key in "12"]
+    claims = [Payout(user, "", user, "HDFC", 5, 1, withdrawal_id="some") for user in ("ann", "ben")]
+    for changes in save_bank_transfers(debits), save_payouts(claims):
+        await desk.gateway.engine.query(lambda state, changes=changes: state.store.commit(changes))
+    desk.gateway.engine.banks.connections["HDFC"].balances = [
+        {"status": "ACCOUNT_STATUS_ACTIVE", "available_minor": 20}
+    ]
+    return {}
+
+
 EXAMPLES = {
+    "ResolveDebits": Example(
+        {
+            "entry_ids": ["1" * 32],
+            "withdrawals": [{"account": "bob@HDFC", "amount_minor": 10}],
+            "payout_ids": ["ann"],
+            "loss_minor": 5,
+            "reason": "why",
+        },
+        {
+            "entry_ids": ["2" * 32],
+            "withdrawals.account": "alice@HDFC",
+            "withdrawals.amount_minor": Refused(9),
+            "payout_ids": ["ben"],
+            "loss_minor": Refused(6),
+            "reason": "another",
+        },
+        prepare=add_debits,
+    ),
     "AbandonPayoutRun": Example({"run_id": "1" * 24}, {"run_id": "2" * 24}, prepare=add_started_runs),
-    "StartPayoutRun": Example({"run_id": "1" * 24}, {"run_id": "2" * 24}, prepare=add_plans),
+    "StartPayoutRun": Example(
+        {"run_id": "1" * 24}, {"run_id": "2" * 24, "recovery_confirmation": Refused("x")}, prepare=add_plans
+    ),
     "ResolvePayouts": Example(
         {"payout_ids": ["01"], "resolution": "PAYOUT_RESOLUTION_PAID_BY_HAND", "reason": "why"},
         {
@@ -51,7 +88,9 @@ EXAMPLES = {
             "run_id": Refused("run"),
             "resolution": "PAYOUT_RESOLUTION_PUT_BACK",
             "is_cash": True,
-            "accept_loss": True,
+            "accept_loss": Refused(True),
+            "loss_minor": Refused(-1),
+            "unrelated_debit_ids": ["some"],
             "reason": "another",
         },
         {"undownloaded_run_ids": ["unknown"]},

@@ -153,7 +153,7 @@ async def test_after_a_recovery_the_new_timeline_must_be_shipped(desk):
 )
 async def test_a_run_is_executed_once_a_statement_shows_any_of_it(desk, marks, reference, is_credit, is_executed):
     entry = BankTransfer("e", RUN.debtor_iban, RUN.bank, "2027-01-02", 1, "EUR", is_credit, False, "", "", "")
-    entry = replace(entry, payout_reference=reference, payout_state=int(State.PAYOUT_MISMATCH))
+    entry = replace(entry, is_open=False, payout_reference=reference, payout_state=int(State.PAYOUT_MISMATCH))
     await desk.save(replace(ALICE, **marks), position=(10, 8), payout_count=2)
     await desk.engine.query(lambda state: state.store.commit(save_bank_transfers([entry])))
     [run] = (await records.list_runs(desk.engine, pb.ListPayoutRunsRequest())).runs

@@ -25,8 +25,9 @@ from nodes.core.closed_loop.payouts import (
 from nodes.core.models import Kind
 from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.funder import Funder
+from nodes.gateway.services.payouts.freezes import status_change
 from nodes.gateway.services.payouts.resolution_action import RESOLVE_PAYOUTS
-from nodes.gateway.services.payouts.resolutions import Resolver, status_change
+from nodes.gateway.services.payouts.resolutions import Resolver
 from nodes.gateway.services.proposals.action import Scope, WarningDetail
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import Aborted, FailedPrecondition, InvalidArgument
@@ -213,8 +214,8 @@ async def test_what_the_bank_has_paid_is_withdrawn_again_up_to_the_balance(offic
     assert not await office.warnings(request_for(PAID, first))
     await office.resolve(PAID, first)
     assert (office.hdfc.gains(), await office.is_frozen()) == ([-700, 0], True)
-    assert len(await office.warnings(request_for(PAID, second, third, accept_loss=True))) == 3
-    response = await office.resolve(PAID, second, third, accept_loss=True)
+    assert len(await office.warnings(request_for(PAID, second, third, loss_minor=450))) == 3
+    response = await office.resolve(PAID, second, third, loss_minor=450)
     assert [(it.state, it.shortfall_minor) for it in response.payouts] == [
         (PayoutState.SENT, 400),
         (PayoutState.SENT, 50),
@@ -239,7 +240,7 @@ async def test_a_transfer_that_another_freeze_has_declined_is_not_credited_and_p
     await office.upload(transfer(amount_minor=40))
     await office.set_status(other, Kind.UNFREEZE)
     with pytest.raises(FailedPrecondition):
-        await office.resolve(PAID, await office.doubt(OPENING_MINOR), accept_loss=True)
+        await office.resolve(PAID, await office.doubt(OPENING_MINOR), loss_minor=100)
     assert (office.hdfc.gains(), await office.is_frozen()) == ([-100, 0], True)
 
 
@@ -257,10 +258,37 @@ async def test_a_loss_that_is_not_accepted_leaves_only_its_payout_in_doubt(offic
 async def test_nothing_is_a_loss_while_another_doubt_may_refill_the_wallet(office):
     rejected, paid = await office.withdraw(is_in_doubt=True), await office.doubt(OPENING_MINOR)
     with pytest.raises(FailedPrecondition):
-        await office.resolve(PAID, paid, accept_loss=True)
-    await office.resolve(NOT_PAID, rejected)
+        await office.resolve(PAID, paid, loss_minor=100)
     await office.resolve(PAID, paid)
+    assert (await office.state(paid), await office.is_frozen()) == (PayoutState.IN_DOUBT, True)
+    await office.resolve(NOT_PAID, rejected)
+    assert (await office.state(paid), await office.is_frozen()) == (PayoutState.SENT, False)
     assert office.hdfc.gains() == [-OPENING_MINOR, 0]
+
+
+@pytest.mark.parametrize("answers", [(0, 1, 2), (1, 0, 2), (0, 2, 1)], ids=["oldest", "newest", "put back"])
+@pytest.mark.parametrize("is_withdrawn", [False, True])
+async def test_a_returned_payout_and_its_repayment_are_resolved_in_any_order(office, answers, is_withdrawn):
+    """``is_withdrawn`` says that the step back has kept the first withdrawal, and discarded only its put-back."""
+    back = {"amount_minor": OPENING_MINOR, "sent_date": "2027-01-04", "returned_date": "2027-01-05"}
+    first = await (office.withdraw(is_in_doubt=True, **back) if is_withdrawn else office.doubt(**back))
+    second = await office.doubt(OPENING_MINOR, sent_date="2027-01-06")
+    for index in answers:
+        request = request_for(*[(PAID, first), (PAID, second), (PUT_BACK, first)][index])
+        await office.warnings(request)  # It can be proposed without a loss.
+        await office.resolver.resolve(request)
+    assert [await office.state(it) for it in (first, second)] == [PayoutState.PUT_BACK, PayoutState.SENT]
+    assert [(await office.load(it)).shortfall_minor for it in (first, second)] == [0, 0]
+    assert (office.hdfc.gains(), await office.is_frozen()) == ([-OPENING_MINOR, 0], False)
+
+
+@pytest.mark.parametrize("fields", [{"loss_minor": 49}, {"loss_minor": 51}, {"accept_loss": True}])
+async def test_a_loss_is_accepted_only_with_its_exact_amount(office, fields):
+    payout = await office.doubt(OPENING_MINOR + 50)
+    for attempt in office.warnings, office.resolver.resolve:
+        with pytest.raises((FailedPrecondition, InvalidArgument)):
+            await attempt(request_for(PAID, payout, **fields))
+    assert (office.hdfc.gains(), await office.is_frozen()) == ([0, 0], True)
 
 
 async def test_a_leavers_returned_payout_in_doubt_is_not_owed_again_without_a_warning(office):
@@ -305,7 +333,7 @@ async def test_a_payout_in_doubt_whose_withdrawal_has_survived_is_not_withdrawn_
 
 async def test_a_payout_whose_account_does_not_exist_is_recorded_as_a_loss(office):
     await office.save(payout := Payout(new_payout_id(new_id()), "run", "zoe", "HDFC", 9, 1, is_in_doubt=True))
-    assert (await office.resolve(PAID, payout, accept_loss=True)).payouts[0].shortfall_minor == 9
+    assert (await office.resolve(PAID, payout, loss_minor=9)).payouts[0].shortfall_minor == 9
 
 
 async def add_return(office, credit, debit=None):
@@ -330,7 +358,6 @@ async def add_return(office, credit, debit=None):
         ({"amount_minor": 70}, None, 1),
         ({"is_reversal": False}, None, 1),
         ({}, {"is_open": False, "is_dismissed": True}, 1),
-        ({}, {"is_reversal": False, "payout_state": int(State.PAYOUT_PAID_TWICE)}, 1),
     ],
 )
 async def test_the_approver_is_warned_unless_the_bank_has_returned_all_for_good(office, credit, debit, count):

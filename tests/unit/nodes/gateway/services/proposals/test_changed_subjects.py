@@ -206,6 +206,14 @@ async def dismiss_transfer(stage):
     await stage.run("ResolveTransfer", id=stage.transfer_id, **BY_ROOT)
 
 
+async def write_off_debit(stage):
+    await stage.run("ResolveDebits", entry_ids=["1" * 32], loss_minor=20, **BY_ROOT)
+
+
+async def spend_everything(stage):
+    await stage.move(Kind.WITHDRAWAL, OPENING_MINOR)
+
+
 async def pay_by_hand(stage):
     await stage.run("ResolvePayouts", **stage.fields, resolution="PAYOUT_RESOLUTION_PAID_BY_HAND", **BY_ROOT)
 
@@ -349,6 +357,7 @@ STORIES = [
         ),
         [become_member, resize_float],
     ),
+    ("ResolveDebits", of_example("ResolveDebits"), [write_off_debit, spend_everything]),
     ("ResolveInDoubt", of_example("ResolveInDoubt"), [end_doubt]),
     ("ResolvePayouts", propose_put_back, [pay_by_hand, download_file]),
     ("ResolveTransfer", propose_assignment, [dismiss_transfer]),

@@ -1,0 +1,138 @@
+"""Reads what stops a bank's payout runs (`nodes.core.closed_loop.payout_evidence`), and refuses because of it."""
+
+from datetime import tzinfo
+from typing import NamedTuple
+
+from interbank.money import format_money
+from nodes.core.closed_loop.bank_transfers import BankTransfer, digest
+from nodes.core.closed_loop.batches import shorten
+from nodes.core.closed_loop.payout_evidence import day_of, find_unconfirmed
+from nodes.core.closed_loop.real_account import RealAccount
+from nodes.gateway.batch import GatewayState, ReadState
+from nodes.gateway.services.proposals.action import Detail, warn
+from nodes.rpc.errors import FailedPrecondition
+
+ENTRIES_MAX = 5000
+"""The most entries that are listed, and that one request resolves."""
+
+
+class Review(NamedTuple):
+    """What staff must check before a bank's first run after a recovery that has lost records."""
+
+    ends_at_us: int
+    recovered_at_us: int
+    first_date: str
+    """The local date on which the recovered history ends."""
+    debits: list[BankTransfer]
+    """The debits from ``first_date`` on that concern no payout."""
+    missing_through: str
+    """See `find_missing_statements`."""
+    is_covered: bool
+    """Whether the statements show every entry from ``first_date`` on."""
+
+    @property
+    def confirmation(self) -> str:
+        """The value with which a request confirms this review, and no other."""
+        return digest(self.recovered_at_us, sorted(debit.id for debit in self.debits))
+
+
+def describe_entry(entry: BankTransfer) -> str:
+    """Return a text such as "the reversal of €20.00 on 2027-01-05"."""
+    noun = "reversal" if entry.is_reversal else "credit" if entry.is_credit else "debit"
+    return f"the {noun} of {format_money(entry.amount_minor, entry.currency)} on {entry.booking_date}"
+
+
+async def require_no_open_entries(bank: str, state: ReadState) -> None:
+    """Raise `FailedPrecondition` if a bank has an open reversal, or an open debit that contradicts its payouts."""
+    if entries := await state.store.tables.bank_transfers.read_against_payouts(bank, ENTRIES_MAX):
+        # The advice is part of the message, because a refused proposal keeps only that.
+        raise FailedPrecondition(
+            f"the payouts of {bank} are stopped by {shorten([describe_entry(entry) for entry in entries])}:"
+            " resolve these entries first, which Payouts in the console and `cluster payout check` list",
+            reason="PAYOUTS_STOPPED",
+        )
+
+
+async def require_plannable(bank: str, state: GatewayState) -> Review | None:
+    """Raise `FailedPrecondition` if no new run of a bank may start. Return what its start must confirm."""
+    await require_no_open_entries(bank, state)
+    review = await read_review(bank, state)
+    if review and review.missing_through:
+        raise FailedPrecondition(
+            f"a recovery may have lost payouts of {bank}, which a new run would pay again: first upload the"
+            f" statements from {review.first_date} through {review.missing_through}, under Top-ups in the console"
+            " or with `cluster account deposit-statement`",
+            reason="PAYOUTS_STOPPED",
+        )
+    return review
+
+
+async def require_startable(bank: str, confirmation: str, state: GatewayState) -> None:
+    """Like `require_plannable`, but also refuse unless the review is confirmed. Call it in the start's query."""
+    review = await require_plannable(bank, state)
+    if review and confirmation != review.confirmation:
+        problem = "further debits have appeared since it was confirmed" if confirmation else "it is not confirmed"
+        raise FailedPrecondition(
+            f"this is the first run of {bank} after a recovery that has lost records, and {problem}: check the"
+            " debits that the run's page and `cluster payout check` list, and confirm that no order waits at the"
+            " real bank",
+            reason="RECOVERY_UNCONFIRMED",
+        )
+
+
+async def read_review(bank: str, state: GatewayState) -> Review | None:
+    """Return what the next run of a bank must confirm, or None if no recovery has lost records since its last."""
+    tables, zone = state.store.tables, state.coordinator.time_zone
+    if not (truncations := await tables.truncations()):
+        return None
+    runs = [run for run in await tables.payouts.runs() if run.bank == bank]
+    if not (unconfirmed := find_unconfirmed(truncations, runs)):
+        return None
+    ends_at_us = min(truncation.ends_at_us for truncation in unconfirmed)
+    first_date = day_of(ends_at_us, zone)
+    debits = [it for it in await tables.bank_transfers.read_other_debits(bank, first_date) if not it.is_reversal]
+    _, account = await _load_account(bank, state)
+    corrections = await tables.real_accounts.corrections(account.iban) if account else []
+    has_gap = any(it.booking_date >= first_date and not it.is_filled for it in corrections)
+    return Review(
+        ends_at_us,
+        unconfirmed[-1].recovered_at_us,
+        first_date,
+        sorted(debits, key=lambda debit: (debit.booking_date, debit.id)),
+        await find_missing_statements(bank, zone, state),
+        is_covered=account is not None and account.first_date <= first_date and not has_gap,
+    )
+
+
+async def find_missing_statements(bank: str, zone: tzinfo, state: ReadState) -> str:
+    """Return the day of the last recovery that has lost records, unless a bank's statements reach it.
+
+    The result is also empty if there is no such recovery, or if the bank has no IBAN.
+    """
+    truncations = await state.store.tables.truncations()
+    iban, account = await _load_account(bank, state)
+    if not (truncations and iban):
+        return ""
+    day = day_of(truncations[-1].recovered_at_us, zone)
+    return "" if account and account.imported_through >= day else day
+
+
+async def _load_account(bank: str, state: ReadState) -> tuple[str, RealAccount | None]:
+    """Return a bank's IBAN, which may be empty, and its account if a statement has been imported."""
+    settings = await state.store.registry.newest_banks()
+    iban = next((it.iban for it in (settings and settings.banks) or () if it.name == bank), "")
+    return iban, await state.store.tables.real_accounts.load(iban)
+
+
+def describe_review(review: Review) -> list[Detail]:
+    """Return what the approver of the first run after a recovery reads. Debits' texts stay out of the log."""
+    details = warn(
+        f"A recovery has lost the records from {review.first_date} on, which may have contained payouts. By"
+        " accepting, you confirm that you have looked at the real bank, that no order waits there, and that"
+        " no debit since that day has paid out money that is still in a wallet."
+    )
+    if not review.is_covered:
+        details += warn("The imported statements do not show all of these days, so check them at the real bank.")
+    debits = [describe_entry(debit) for debit in review.debits]
+    text = f"{shorten(debits)}. The run's page shows their texts." if debits else "None"
+    return [*details, ("Unexplained debits since then", text)]

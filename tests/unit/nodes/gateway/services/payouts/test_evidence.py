@@ -1,0 +1,503 @@
+"""What the statements show stops a payment that cannot be undone, and staff can resolve each kind of it."""
+
+import asyncio
+from datetime import date, timedelta
+from unittest.mock import AsyncMock
+from uuid import uuid4
+
+import pytest
+from msgspec.structs import replace
+
+from interbank.v1 import bank_statement_pb2, proposal_pb2
+from interbank.v1 import payout_pb2 as pb
+from nodes.bank_statements.transfers import request_import
+from nodes.common.clock import clock
+from nodes.core.closed_loop.batches import payout_row
+from nodes.core.closed_loop.payout_evidence import day_of
+from nodes.core.closed_loop.payouts import (
+    DestinationSource,
+    Payout,
+    PayoutDestination,
+    PayoutResolution,
+    PayoutRun,
+    PayoutState,
+    end_to_end_id,
+    first_payment_id,
+    message_id_of,
+    new_payout_id,
+    state_of,
+)
+from nodes.core.models import Kind
+from nodes.core.users.webhooks import Truncation
+from nodes.gateway.services.bulk_funding.funder import Funder
+from nodes.gateway.services.payouts.freezes import status_change
+from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
+from nodes.storage.gateway_tables import save_payouts, save_truncations
+from tests.support.every_kind import new_id
+from tests.support.gateway.bank_statements import give_iban, statement_of, transfer
+from tests.support.gateway.desk import DEPOSIT
+from tests.support.gateway.desk import desk as desk
+from tests.support.gateway.engine import OPERATOR
+from tests.support.gateway.funding import OPENING_MINOR, LedgerConnection
+from tests.support.timing import until
+
+IBANS = {"alice": "DE02120300000000202051", "bob": "DE02500105170137075030"}
+LOST_RUN, LOST_PAYOUT = message_id_of("a" * 24), end_to_end_id("b" * 24)
+WHY = {"actor": "root", "reason": "why"}
+STOPPED = "PAYOUTS_STOPPED"
+DAY_US = 86_400 * 10**6
+DONE, REFUSED, CANCELLED = (
+    getattr(proposal_pb2, f"PROPOSAL_STATE_{it}") for it in ("DONE", "REFUSED", "CANCELLED")
+)
+
+
+class Treasury:
+    """alice and bob have `OPENING_MINOR` each at HDFC, and have asked for it."""
+
+    def __init__(self, desk, bank):
+        self.desk, self.bank, self.engine, self.booked = desk, bank, desk.gateway.engine, []
+
+    async def call(self, method, request=None, /, **fields):
+        return await self.desk.call(OPERATOR, method, request, **fields)
+
+    async def commit(self, changes):
+        await self.engine.query(lambda state: state.store.commit(changes))
+
+    def day(self, days_ago=0):
+        today = date.fromisoformat(day_of(clock.now_us(), self.engine.coordinator.time_zone))
+        return str(today - timedelta(days_ago))
+
+    def credit(self, amount_minor, user="alice", days_ago=0, **fields):
+        return transfer(user, amount_minor, booking_date=self.day(days_ago), **fields)
+
+    def debit(self, amount_minor, text="", **fields):
+        return self.credit(amount_minor, is_credit=False, text=text, **fields)
+
+    def recall(self, credit):
+        return credit | {"is_credit": False, "is_reversal": True}
+
+    async def upload(self, *entries, days_ago=0):
+        self.booked += entries
+        dates = {"opening_date": self.day(9), "closing_date": self.day(days_ago)}
+        statement = bank_statement_pb2.BankStatement(**statement_of(*self.booked, opening_minor=10**6, **dates))
+        request = request_import(statement, (await self.call("PreviewStatement", statement=statement)).transfers)
+        request.actor = "root"
+        await self.call("ImportStatement", request)
+
+    async def lose_records(self):
+        """Record a recovery today of a history that ended three days ago."""
+        await self.commit(save_truncations([Truncation(1, 1, clock.now_us(), clock.now_us() - 3 * DAY_US)]))
+
+    async def evidence(self):
+        return await self.call("GetPayoutEvidence", bank="HDFC")
+
+    async def plan(self, **fields):
+        return (await self.desk.call(self.desk.dave, "PlanPayoutRun", bank="HDFC", **fields)).run.id
+
+    async def start(self, run_id, **fields):
+        return (await self.call("StartPayoutRun", run_id=run_id, actor="root", **fields)).run
+
+    async def accept(self, proposal):
+        await self.desk.call(self.desk.olga, "AcceptProposal", id=proposal.id)
+        await asyncio.gather(*self.desk.proposals._runs)
+        return await self.open(proposal)
+
+    async def open(self, proposal):
+        return (await self.desk.call(self.desk.olga, "GetProposal", id=proposal.id)).proposal
+
+    async def move(self, user, kind, amount_minor=0):
+        fields = {
+            "payment_id": str(uuid4()),
+            "account": f"{user}@HDFC",
+            "kind": kind,
+            "amount_minor": amount_minor,
+        }
+        await self.call("ChangeAccount", **DEPOSIT | fields, actor="root")
+
+    async def explain(self, *, method=None, **fields):
+        """Resolve all listed entries. Further arguments are fields, or the amounts to withdraw by user."""
+        found = await self.evidence()
+        parts = [{"account": f"{user}@HDFC", "amount_minor": fields.pop(user)} for user in IBANS if user in fields]
+        self.request = {"entry_ids": [it.id for it in (*found.entries, *found.credits)], "withdrawals": parts}
+        self.request |= fields | WHY
+        return await (method or self.call)("ResolveDebits", **self.request)
+
+    async def withdraw(self, amount_minor, **fields):
+        """Return a payout of alice in a sealed run."""
+        run = PayoutRun("c" * 24, "HDFC", 0, "INR", 1, "eve", 1, 2, "eve", 3, message_id_of("c" * 24))
+        payout = Payout(new_payout_id(new_id()), run.id, "alice", "HDFC", amount_minor, 1, IBANS["alice"])
+        funder = Funder(self.engine, self.desk.gateway.submitter, "INR")
+        await funder.order_payouts(Kind.WITHDRAWAL, [payout], "Payout", "eve")
+        await self.commit(save_payouts([payout := replace(payout, withdrawal_id="some", **fields)], [run]))
+        return payout
+
+    async def send_and_return(self, amount_minor, **fields):
+        payout = await self.withdraw(amount_minor, **fields)
+        named = {"text": end_to_end_id(payout.id)}
+        back = self.credit(amount_minor, days_ago=4, is_return=True, **named)
+        await self.upload(self.debit(amount_minor, days_ago=5, **named), back, days_ago=4)
+        return payout
+
+    async def doubt(self, amount_minor):
+        """Return a payout of alice as a step back leaves it."""
+        payout = Payout(new_payout_id(new_id()), "", "alice", "HDFC", amount_minor, 1, is_in_doubt=True)
+        await self.commit(save_payouts([payout]))
+        freeze = status_change(payout, Kind.FREEZE, first_payment_id(payout.id, Kind.FREEZE), "INR", "eve")
+        await self.desk.gateway.submitter.submit(freeze)
+        return payout
+
+    async def resolve(self, resolution, payout, *, method=None, **fields):
+        fields |= {"payout_ids": [payout.id], "resolution": PayoutResolution[resolution], **WHY}
+        return await (method or self.call)("ResolvePayouts", **fields)
+
+    async def state(self, payout):
+        return state_of(await self.engine.query(lambda state: state.store.tables.payouts.load(payout.id)))
+
+
+async def reason_of(call):
+    with pytest.raises(FailedPrecondition) as raised:
+        await call
+    return raised.value.reason
+
+
+@pytest.fixture
+async def treasury(desk, tmp_path, monkeypatch):
+    monkeypatch.setattr("nodes.gateway.services.payouts.run_action._describe_books", AsyncMock(return_value=[]))
+    await desk.gateway.change("alice", accounts=[{"bank": "HDFC"}])
+    await desk.gateway.engine.query(give_iban)
+    await desk.restart()  # which loads that IBAN into the live registry
+    banks = [LedgerConnection(name, tmp_path) for name in ("HDFC", "ICICI")]
+    for bank in banks:
+        await bank.connect(desk.gateway)
+    treasury, now_us = Treasury(desk, banks[0]), clock.now_us()
+    terms = DestinationSource.MEMBER, now_us, "self", "HDFC", False, now_us
+    rows = [PayoutDestination(user, iban, user, *terms) for user, iban in IBANS.items()]
+    await treasury.commit(save_payouts(destinations=rows))
+    yield treasury
+    for bank in banks:
+        await bank.state.store.close()
+
+
+# -- what stops a run -----------------------------------------------------------
+
+
+async def recall_top_up(treasury):
+    await treasury.upload(top_up := treasury.credit(200))
+    await treasury.upload(treasury.recall(top_up))
+
+
+async def pay_lost_run(treasury):
+    await treasury.upload(treasury.debit(150, file_ids=LOST_RUN))
+
+
+async def pay_lost_payout(treasury):
+    await treasury.upload(treasury.debit(150, f"Payout {LOST_PAYOUT}"))
+
+
+async def pay_another_amount(treasury):
+    await treasury.upload(treasury.debit(11, end_to_end_id((await treasury.withdraw(10)).id)))
+
+
+async def pay_twice(treasury):
+    await treasury.upload(*[treasury.debit(10, end_to_end_id((await treasury.withdraw(10)).id))] * 2)
+
+
+async def divert(treasury):
+    name = end_to_end_id((await treasury.withdraw(10)).id)
+    await treasury.upload(treasury.debit(10, name, counterparty_iban=IBANS["bob"]))
+
+
+async def quote_and_recall(treasury):
+    # The recall of a transfer that quotes an open payout must not pass for that payout's debit.
+    await treasury.upload(treasury.debit(10, end_to_end_id((await treasury.withdraw(10)).id), is_reversal=True))
+
+
+DEBITS = [pay_lost_run, pay_lost_payout, pay_another_amount, pay_twice, divert]
+
+
+@pytest.mark.parametrize("arrive", [recall_top_up, quote_and_recall, *DEBITS])
+async def test_an_open_entry_stops_the_plan_the_proposal_and_the_start_until_it_is_resolved(treasury, arrive):
+    waiting = await treasury.desk.propose("StartPayoutRun", run_id=await treasury.plan())
+    run_id = await treasury.plan()
+    await arrive(treasury)
+    before = treasury.bank.gains()
+    assert await reason_of(treasury.plan()) == STOPPED
+    assert await reason_of(treasury.desk.call(treasury.desk.dave, "StartPayoutRun", run_id=run_id)) == STOPPED
+    assert await reason_of(treasury.start(run_id)) == STOPPED
+    assert (await treasury.accept(waiting)).state in (REFUSED, CANCELLED)
+    assert treasury.bank.gains() == before
+
+    [listed] = (await treasury.evidence()).entries
+    if arrive in DEBITS:
+        with pytest.raises(FailedPrecondition):
+            await treasury.call("ResolveTransfer", id=listed.id, **WHY)
+        with pytest.raises(FailedPrecondition):
+            await treasury.call("ResolveTransfers", transfers=[{"id": listed.id}], **WHY)
+        with pytest.raises(FailedPrecondition):
+            await treasury.desk.call(treasury.desk.dave, "ResolveTransfer", id=listed.id, reason="why")
+        assert not (await treasury.desk.call(treasury.desk.olga, "ListProposals")).proposals[1:]
+        await treasury.explain(loss_minor=listed.entry.amount_minor)
+    else:
+        await treasury.call("ResolveTransfer", id=listed.id, **WHY)
+    await treasury.upload()
+    assert (await treasury.start(await treasury.plan())).state == pb.PAYOUT_RUN_STATE_SEALED
+
+
+async def test_a_started_run_is_finished_or_abandoned_but_its_file_waits(treasury):
+    run_ids = [await treasury.plan(excluded_accounts=[f"{user}@HDFC"]) for user in IBANS]
+    runs = await treasury.engine.query(lambda state: state.store.tables.payouts.unsealed_runs())
+    await treasury.commit(save_payouts(runs=[replace(run, started_at_us=1) for run in runs]))
+    await recall_top_up(treasury)
+    assert (await treasury.accept(await treasury.desk.propose("StartPayoutRun", run_id=run_ids[0]))).state == DONE
+    await treasury.call("AbandonPayoutRun", run_id=run_ids[1], actor="root")
+    assert treasury.bank.gains() == [200, -OPENING_MINOR]
+    assert await reason_of(treasury.call("DownloadPayoutFile", run_id=run_ids[0], actor="root")) == STOPPED
+    await treasury.call("ResolveTransfer", id=(await treasury.evidence()).entries[0].id, **WHY)
+    await treasury.call("DownloadPayoutFile", run_id=run_ids[0], actor="root")
+
+
+async def test_a_list_of_a_windows_payouts_is_stopped_like_a_run(treasury):
+    await treasury.desk.gateway.change("bob", merchant={"name": "Stall"})
+    await treasury.move("bob", Kind.DEPOSIT, 5)
+    await treasury.call("CloseWindow", number=1, actor="root")
+    await recall_top_up(treasury)
+    batch = {
+        "kind": Kind.WITHDRAWAL,
+        "key": "payout-window-1",
+        "rows": [payout_row(1, "bob@HDFC", 5, 1)._asdict()],
+    }
+    assert await reason_of(treasury.call("RunBatch", batch=batch, actor="root")) == STOPPED
+
+
+async def test_a_strangers_credits_and_a_returned_payout_stop_nothing(treasury):
+    await treasury.send_and_return(10)
+    await treasury.upload(*(treasury.credit(1, text=text) for text in (LOST_RUN, LOST_PAYOUT, "hello")))
+    assert (await treasury.start(await treasury.plan())).state == pb.PAYOUT_RUN_STATE_SEALED
+
+
+async def test_one_proposal_resolves_everything_that_a_stranger_has_sent_and_recalled(treasury):
+    sent = [treasury.credit(1, text=end_to_end_id(f"{number:024x}")) for number in range(150)]
+    unmarked = [entry | {"is_credit": False} for entry in sent[100:]]
+    await treasury.upload(*sent, *map(treasury.recall, sent[:100]), *unmarked)
+    assert len((await treasury.evidence()).entries) == 150
+    assert (await treasury.accept(await treasury.explain(method=treasury.desk.propose))).state == DONE
+    assert (await treasury.start(await treasury.plan())).state == pb.PAYOUT_RUN_STATE_SEALED
+
+
+async def test_a_recalled_top_up_is_not_paid_by_hand_either(treasury):
+    claim = await treasury.withdraw(OPENING_MINOR, run_id="")
+    await recall_top_up(treasury)
+    assert await reason_of(treasury.resolve("PAID_BY_HAND", claim)) == STOPPED
+    paying = treasury.call("ChangeUser", name="alice", paid_minor=OPENING_MINOR, idempotency_key="k", **WHY)
+    assert await reason_of(paying) == STOPPED
+    assert await treasury.state(claim) is PayoutState.OWED
+
+
+# -- the debits of a lost run ---------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "fields", [{"file_ids": f"{LOST_RUN} {LOST_RUN}"}, {"text": f"{LOST_RUN[:9]} {LOST_RUN[9:]}"}]
+)
+async def test_the_parts_of_a_lost_run_are_withdrawn_once_and_not_paid_again(treasury, fields):
+    await treasury.upload(treasury.debit(150) | fields)
+    proposal = await treasury.explain(alice=100, bob=40, loss_minor=10, method=treasury.desk.propose)
+    assert [(step.account, step.amount_minor) for step in (await treasury.open(proposal)).steps] == [
+        ("alice@HDFC", 100),
+        ("bob@HDFC", 40),
+        ("", -150),
+    ]
+    assert (await treasury.accept(proposal)).state == DONE
+    await treasury.call("ResolveDebits", **treasury.request)
+    await treasury.upload()
+    assert (treasury.bank.gains(), [*(await treasury.evidence()).entries]) == ([-100, -40], [])
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{}, {"alice": 100}, {"alice": 100, "loss_minor": 51}, {"alice": 151}, {"alice": 151, "loss_minor": -1}],
+)
+async def test_a_debit_stays_open_unless_its_parts_and_the_loss_add_up(treasury, fields):
+    await pay_lost_run(treasury)
+    with pytest.raises(InvalidArgument):
+        await treasury.explain(**fields)
+    assert (treasury.bank.gains(), len((await treasury.evidence()).entries)) == ([0, 0], 1)
+
+
+async def test_nothing_is_withdrawn_unless_every_wallet_covers_its_part(treasury):
+    await treasury.upload(treasury.debit(OPENING_MINOR + 6, file_ids=LOST_RUN))
+    with pytest.raises(FailedPrecondition):
+        await treasury.explain(alice=5, bob=OPENING_MINOR + 1)
+    assert treasury.bank.gains() == [0, 0]
+    await treasury.explain(alice=5, bob=OPENING_MINOR, loss_minor=1)
+    assert treasury.bank.gains() == [-5, -OPENING_MINOR]
+
+
+async def test_a_debit_to_a_known_iban_is_withdrawn_only_from_that_account(treasury):
+    await treasury.upload(treasury.debit(150, LOST_PAYOUT, counterparty_iban=IBANS["bob"]))
+    await treasury.upload()
+    assert (await treasury.evidence()).entries[0].entry.account == "bob@HDFC"
+    with pytest.raises(FailedPrecondition):
+        await treasury.explain(alice=150)
+    await treasury.explain(bob=150)
+    assert treasury.bank.gains() == [0, -150]
+
+
+async def test_an_interrupted_request_keeps_the_runs_stopped_and_is_not_carried_out_twice(treasury):
+    await pay_lost_run(treasury)
+    treasury.bank.is_silent = True
+    task = asyncio.create_task(treasury.explain(alice=150))
+    await until(lambda: treasury.engine.coordinator.in_flight)
+    task.cancel()
+    request = treasury.request
+    treasury.bank.respond()
+    assert await reason_of(treasury.plan()) == STOPPED
+    with pytest.raises(FailedPrecondition):
+        await treasury.explain(alice=140, loss_minor=10)
+    await treasury.call("ResolveDebits", **request)
+    assert (treasury.bank.gains(), [*(await treasury.evidence()).entries]) == ([-150, 0], [])
+
+
+async def test_a_lost_runs_rescued_withdrawal_is_not_made_again(treasury):
+    rescued = await treasury.withdraw(150, run_id="", is_in_doubt=True)
+    await pay_lost_run(treasury)
+    assert [payout.id for payout in (await treasury.evidence()).payouts] == [rescued.id]
+    with pytest.raises(FailedPrecondition):
+        await treasury.explain(alice=150)
+    await treasury.explain(payout_ids=[rescued.id])
+    assert (treasury.bank.gains(), await treasury.state(rescued)) == ([-150, 0], PayoutState.SENT)
+
+
+# -- a repayment that a recovery has lost ---------------------------------------
+
+REPAYMENTS = {
+    "by a lost run": lambda _: {"text": LOST_PAYOUT, "counterparty_iban": IBANS["alice"]},
+    "by a lost run's sum": lambda _: {"file_ids": LOST_RUN, "amount_minor": 130},
+    "by hand": lambda _: {"text": "Your balance"},
+    "by hand with its reference": lambda payout: {"text": end_to_end_id(payout.id)},
+}
+
+
+@pytest.mark.parametrize("repayment", REPAYMENTS)
+@pytest.mark.parametrize(("resolution", "is_in_doubt"), [("PUT_BACK", False), ("BANK_DID_NOT_PAY", True)])
+async def test_a_returned_payout_that_was_repaid_is_not_put_back(treasury, repayment, resolution, is_in_doubt):
+    payout = await treasury.send_and_return(90, is_in_doubt=is_in_doubt)
+    waiting = await treasury.resolve(resolution, payout, method=treasury.desk.propose)
+    await treasury.upload(treasury.debit(90) | REPAYMENTS[repayment](payout))
+    assert await reason_of(treasury.resolve(resolution, payout)) == "MAYBE_PAID"
+    assert (await treasury.accept(waiting)).state in (REFUSED, CANCELLED)
+    if entries := (await treasury.evidence()).entries:
+        await treasury.explain(payout_ids=[payout.id], loss_minor=entries[0].entry.amount_minor - 90)
+    else:
+        await treasury.resolve("PAID_BY_HAND", payout)
+    assert (treasury.bank.gains(), await treasury.state(payout)) == ([-90, 0], PayoutState.PAID_BY_HAND)
+    assert not (await treasury.call("ListUnmatchedTransfers")).transfers
+
+
+async def test_a_repayment_is_no_loss_while_its_payout_is_owed(treasury):
+    await treasury.withdraw(90, run_id="")
+    await treasury.upload(treasury.debit(90, LOST_PAYOUT, counterparty_iban=IBANS["alice"]))
+    with pytest.raises(FailedPrecondition):
+        await treasury.explain(loss_minor=90)
+
+
+async def test_staff_can_state_that_an_equal_debit_is_unrelated(treasury):
+    payout = await treasury.send_and_return(90)
+    await treasury.upload(treasury.debit(90, "Rent"), treasury.debit(91, "Power"))
+    with pytest.raises(FailedPrecondition) as raised:
+        await treasury.resolve("PUT_BACK", payout)
+    [(_, debit_id)] = raised.value.violations
+    proposal = await treasury.resolve(
+        "PUT_BACK", payout, unrelated_debit_ids=[debit_id], method=treasury.desk.propose
+    )
+    assert sum(detail.is_warning for detail in proposal.details) == 1
+    assert ((await treasury.accept(proposal)).state, treasury.bank.gains()) == (DONE, [0, 0])
+
+
+# -- the first run after a recovery ---------------------------------------------
+
+
+async def test_the_first_run_needs_the_statements_and_a_confirmation_of_the_debits(treasury):
+    await treasury.lose_records()
+    assert await reason_of(treasury.plan()) == STOPPED
+    await treasury.upload(treasury.debit(7, days_ago=4), treasury.debit(8, days_ago=3), days_ago=1)
+    assert await reason_of(treasury.plan()) == STOPPED
+    await treasury.upload()
+    run_id, review = await treasury.plan(excluded_accounts=["bob@HDFC"]), (await treasury.evidence()).recovery
+    assert ([debit.entry.amount_minor for debit in review.debits], review.is_covered) == ([8], True)
+    assert await reason_of(treasury.start(run_id)) == "RECOVERY_UNCONFIRMED"
+
+    outdated = await treasury.desk.propose("StartPayoutRun", run_id=run_id)
+    await treasury.upload(treasury.debit(9))
+    assert await reason_of(treasury.start(run_id, recovery_confirmation=review.confirmation))
+    assert (await treasury.accept(outdated)).state in (REFUSED, CANCELLED)
+    assert treasury.bank.gains() == [0, 0]
+
+    proposal = await treasury.desk.propose("StartPayoutRun", run_id=run_id)
+    assert all(amount in str(proposal.details) for amount in ("0.08", "0.09"))
+    assert (await treasury.accept(proposal)).state == DONE
+    assert not (await treasury.evidence()).HasField("recovery")
+    await treasury.start(await treasury.plan())
+    assert treasury.bank.gains() == [-OPENING_MINOR] * 2
+
+
+async def test_a_bank_without_an_iban_needs_only_the_confirmation(treasury):
+    await treasury.lose_records()
+    review = (await treasury.call("GetPayoutEvidence", bank="ICICI")).recovery
+    assert (review.missing_through, review.is_covered, bool(review.confirmation)) == ("", False, True)
+
+
+async def test_nothing_is_a_loss_before_the_statements_reach_the_recovery(treasury):
+    payout = await treasury.doubt(OPENING_MINOR + 50)
+    await treasury.lose_records()
+    with pytest.raises(FailedPrecondition):
+        await treasury.resolve("BANK_PAID", payout, loss_minor=50)
+    await treasury.upload()
+    assert (await treasury.resolve("BANK_PAID", payout, loss_minor=50)).payouts[0].shortfall_minor == 50
+
+
+# -- a resolution's proposal ----------------------------------------------------
+
+
+async def test_the_proposal_lists_the_declined_transfers_and_credits_no_other(treasury):
+    payout = await treasury.doubt(5)
+    await treasury.upload(treasury.credit(40))
+    outdated = await treasury.resolve("BANK_DID_NOT_PAY", payout, method=treasury.desk.propose)
+    await treasury.upload(treasury.credit(2))
+    assert ((await treasury.accept(outdated)).state, treasury.bank.gains()) == (CANCELLED, [0, 0])
+    proposal = await treasury.resolve("BANK_DID_NOT_PAY", payout, method=treasury.desk.propose)
+    assert sorted(step.amount_minor for step in (await treasury.open(proposal)).steps) == [2, 5, 40]
+    assert ((await treasury.accept(proposal)).state, treasury.bank.gains()) == (DONE, [42, 0])
+
+
+@pytest.mark.parametrize("kind", [Kind.WITHDRAWAL, Kind.DEPOSIT])
+async def test_a_proposal_is_cancelled_if_its_loss_changes(treasury, kind):
+    payout = Payout(new_payout_id(new_id()), "", "alice", "HDFC", OPENING_MINOR + 50, 1, is_in_doubt=True)
+    await treasury.commit(save_payouts([payout]))
+    proposal = await treasury.resolve("BANK_PAID", payout, loss_minor=50, method=treasury.desk.propose)
+    await treasury.move("alice", kind, 10)
+    assert ((await treasury.accept(proposal)).state, await treasury.state(payout)) == (
+        CANCELLED,
+        PayoutState.IN_DOUBT,
+    )
+
+
+async def test_a_proposal_of_3_2_that_accepts_a_loss_shows_it_and_can_be_accepted(treasury):
+    payout = await treasury.doubt(OPENING_MINOR + 50)
+    proposal = await treasury.resolve("BANK_PAID", payout, loss_minor=50, method=treasury.desk.propose)
+    held = treasury.desk.proposals._store.held[proposal.id]
+    held.request.loss_minor, held.request.accept_loss, held.premises = 0, True, None
+    assert (await treasury.open(proposal)).details == proposal.details
+    assert ((await treasury.accept(proposal)).state, treasury.bank.gains()) == (DONE, [-OPENING_MINOR, 0])
+
+
+async def test_an_interrupted_proposal_with_a_loss_is_finished(treasury, monkeypatch):
+    payout = await treasury.doubt(OPENING_MINOR + 50)
+    proposal = await treasury.resolve("BANK_PAID", payout, loss_minor=50, method=treasury.desk.propose)
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            "nodes.gateway.services.payouts.resolutions._Page._finish", AsyncMock(side_effect=Unavailable("crash"))
+        )
+        assert (await treasury.accept(proposal)).can_finish
+    assert ((await treasury.accept(proposal)).state, treasury.bank.gains()) == (DONE, [-OPENING_MINOR, 0])
+    assert await treasury.state(payout) is PayoutState.SENT
