@@ -97,13 +97,13 @@ def _describe_dismissals(choices: Sequence[Choice]) -> tuple[str, list[Detail]]:
     details = _add_up_by_state(choices)
     if disposition := max(choice.disposition for choice in choices):
         details.append(("The credits are", DISPOSITIONS[disposition]))
-    details.append(("Effect", "No money moves, and the entries can never be credited. This cannot be undone."))
     recalled = defaultdict[str, list[tuple[str, int]]](list)
     for item in (choice.item for choice in choices):
         if item.state is State.REVERSAL and not item.entry.is_credit:
             recalled[item.entry.currency].append((item.account or "no known account", item.entry.amount_minor))
     for currency, amounts in recalled.items():
-        details.append(("Largest sum that was recalled", describe_largest(amounts, currency)))
+        details.append(("Largest recall", describe_largest(amounts, currency)))
+    details.append(("Effect", "No money moves, and the entries can never be credited. This cannot be undone."))
     details += warn(*warn_of_dismissals((choice.item.state, choice.transfer.is_credit) for choice in choices))
     return f"Dismiss {len(choices):,} {'entry' if len(choices) == 1 else 'entries'} of the unmatched list", details
 
@@ -113,7 +113,10 @@ def _add_up_by_state(choices: Sequence[Choice]) -> list[Detail]:
     for choice in choices:
         transfer = choice.transfer
         amounts[explain(choice.item), transfer.is_credit, transfer.currency].append(transfer.signed_minor)
-    return [(label, count_and_total(group, currency)) for (label, _, currency), group in amounts.items()]
+    return [
+        ("Listed as", f"{why}: {count_and_total(group, currency)}")
+        for (why, _, currency), group in amounts.items()
+    ]
 
 
 async def _read_premises(request: Request, engine: PaymentEngine, _: Access) -> Premises:

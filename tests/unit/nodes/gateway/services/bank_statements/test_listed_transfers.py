@@ -6,10 +6,8 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
-from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1 import proposal_pb2
 from interbank.v1.payment_pb2 import TRANSACTION_KIND_FREEZE, TRANSACTION_KIND_UNFREEZE
-from nodes.bank_statements.transfers import group_transfers
 from nodes.core.closed_loop.bank_transfers import Disposition, State
 from nodes.core.models import Reason, VoteKind
 from nodes.gateway.services.bank_statements import outcomes
@@ -92,12 +90,6 @@ async def test_a_missing_entry_needs_staff_only_until_a_correction_covers_its_da
     correction = {"difference_minor": -20, "reason": "why"}
     await office.call("ImportStatement", await office.request_for(moved, correction=correction))
     assert not await lacks_entry(moved)
-
-
-def test_a_returned_payout_needs_staff_only_while_it_is_open():
-    returned = [pb.BankTransfer(id="1", state=State.PAYOUT_RETURNED, is_open=is_open) for is_open in (True, False)]
-    groups = group_transfers(returned)
-    assert (groups.to_dismiss, groups.ignored, groups.unmatched) == (returned[:1], returned[1:], [])
 
 
 # -- several at once ------------------------------------------------------------

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from interbank.v1 import admin_pb2, payout_pb2
 from interbank.v1 import bank_statement_pb2 as statements
 from interbank.v1 import reconciliation_pb2 as pb
-from nodes.bank_statements.transfers import request_import
+from nodes.bank_statements.transfers import group_transfers, request_import
 from nodes.common.clock import Clock, clock
 from nodes.common.tasks import cancel_all
 from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition, State
@@ -29,6 +29,7 @@ from nodes.core.closed_loop.reconciliation import Line
 from nodes.core.models import BY_OPERATOR, THE_BANK, Consent, Kind, Transaction
 from nodes.core.users.registry import Bank, RegistryChange
 from nodes.gateway.batch import close_window, store_window
+from nodes.gateway.services.bank_statements.erasure import erase_debit_texts
 from nodes.gateway.services.bank_statements.payouts import match_recorded_entries
 from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.attempts import Series
@@ -549,6 +550,7 @@ class Payouts:
         request = request_import(statement, preview.transfers)
         request.actor = "dave"
         found = (await self.service.ImportStatement(request, None)).transfers
+        self.left_to_staff = [len(group_transfers(them).to_dismiss) for them in (preview.transfers, found)]
         return [State(it.state).name for it in found[: len(entries)]][::-1]
 
     async def recorded(self):
@@ -614,6 +616,32 @@ async def test_a_statement_from_before_the_start_sends_its_payouts_and_its_top_u
     ]
     expected = {"MEMBERS": 1500, "PAYOUTS": 400, "REAL_ACCOUNT": 1943, "STARTING_SURPLUS": 50, "OTHER_DEBITS": -7}
     assert await office.lines() == expected
+
+
+@pytest.mark.parametrize("resolution", [PayoutResolution.PUT_BACK, PayoutResolution.PAID_BY_HAND])
+async def test_an_upload_leaves_a_returned_payout_to_staff_only_until_it_is_resolved(office, resolution):
+    await (payouts := Payouts(office)).start()
+    await payouts.upload(payouts.entry(-300, 2), payouts.entry(300, 2, is_return=True))
+    assert payouts.left_to_staff == [1, 1]
+    await payouts.resolve(2, resolution)
+    await payouts.upload()
+    assert payouts.left_to_staff == [0, 0]
+
+
+@ON_BOTH_DATABASES
+async def test_a_recall_finds_the_deposits_of_its_amount_until_its_text_is_erased_and_afterwards(office):
+    await (payouts := Payouts(office)).start()
+    await payouts.upload(payouts.entry(50) | {"text": "lunch", "counterparty": "Erika"})
+    [credit] = await payouts.unmatched()
+    order = statements.ResolveTransferRequest(id=credit.id, account="alice@HDFC", reason="why", actor="dave")
+    await payouts.service.ResolveTransfer(order, None)
+    await payouts.upload(payouts.entry(-50, is_reversal=True) | {"text": "recall", "counterparty": "E. Muster"})
+    for days, name in (0, "E. Muster"), (91, ""):
+        await erase_debit_texts(office.engine, office.engine.clock.now_us() + days * 86_400_000_000)
+        [reversal] = await payouts.unmatched()
+        query = statements.ListUnmatchedTransfersRequest(id=reversal.id)
+        recalled = (await payouts.service.ListUnmatchedTransfers(query, None)).recalled
+        assert (reversal.entry.counterparty, [it.entry.account for it in recalled]) == (name, ["alice@HDFC"])
 
 
 @pytest.mark.parametrize("keeps_marks", [False, True])
