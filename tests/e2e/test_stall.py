@@ -279,7 +279,8 @@ def test_a_seller_sees_that_a_payer_was_declined_and_the_code_can_still_be_paid(
 ):
     seller = pair_till(cluster, open_page, stall, "Ida") if is_till else stall
     with cluster.client("shop") as shop:
-        payer = open_page(cluster, "bob", sell(seller, shop, "9000"), **PHONE)
+        amount = "9000" if is_till else "9001"  # The same amount again would cause a warning.
+        payer = open_page(cluster, "bob", sell(seller, shop, amount), **PHONE)
         expect(seller.locator("#declined")).to_have_count(0)
         payer.locator("[name=bank][value=HDFC]").check()
         payer.locator(".approval .primary").click()
@@ -289,7 +290,7 @@ def test_a_seller_sees_that_a_payer_was_declined_and_the_code_can_still_be_paid(
         expect(seller.locator("#screen [href$='/payments']")).to_be_visible()
         check_screen(seller, "open", "sale-11-declined")
         assert "bob" not in seller.locator("#screen").inner_text().lower()
-        cluster.run("account", "deposit", "bob@HDFC", "9000", f"--id=cash-{is_till}", "--reason=cash")
+        cluster.run("account", "deposit", "bob@HDFC", amount, f"--id=cash-{is_till}", "--reason=cash")
         payer.locator(".approval .primary").click()
         check_screen(seller, "paid", "sale-12-paid-after-all")
         button(seller, "Nächster Verkauf").click()
