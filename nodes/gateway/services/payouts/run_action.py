@@ -26,10 +26,10 @@ from nodes.gateway.services.proposals.action import (
     Description,
     Detail,
     Outcome,
-    Premises,
     Scope,
     warn,
 )
+from nodes.gateway.services.proposals.premises import Premises
 from nodes.gateway.services.reconciliation.books import Books, find_cut
 from nodes.presentation.payouts import LEFT_OUT_TEXTS, NOTE_TEXTS
 from nodes.rpc.errors import FailedPrecondition, NotFound
