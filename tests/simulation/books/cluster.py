@@ -166,8 +166,9 @@ class Cluster:
         self.call("RequestPayout", by=self.log_in(user), iban=iban, holder=user, password=_PASSWORD)
 
     def start_run(self, run_id: str) -> None:
-        """Start a planned payout run, or finish it."""
-        self.call("StartPayoutRun", run_id=run_id, actor="eve")
+        """Start a planned payout run, or finish it. After a recovery, confirm that no order waits at the bank."""
+        confirmation = self.call("GetPayoutEvidence", bank=BANK).recovery.confirmation
+        self.call("StartPayoutRun", run_id=run_id, recovery_confirmation=confirmation, actor="eve")
 
     def close_month(self) -> None:
         """Let the gateway's schedule close the open window, which must be due."""

@@ -162,6 +162,9 @@ class Incidents(History):
         if not (listed := checks.list_unmatched(self._cluster).get(entry_id)):
             return
         model = self._model
+        if listed.payout_reference:
+            self._explain_debit(listed)
+            return
         transfer = model.transfers[listed.entry.amount_minor]
         self._note("decision", (listed.entry.booking_date, pb.BankTransferState.Name(listed.state), transfer))
         if not listed.entry.is_credit:
@@ -183,6 +186,13 @@ class Incidents(History):
             self._deposit_by_hand(transfer)
             self._dismiss(entry_id, "DEPOSITED_BY_HAND")
         self._check()
+
+    def _explain_debit(self, listed: pb.BankTransfer) -> None:
+        """Accept a debit that looks like a second payout. The bank makes none, so another debit must equal it."""
+        amount_minor = listed.entry.amount_minor
+        kinds = {entry.kind for entry in self._bank.entries if entry.key.amount_minor == -amount_minor}
+        assert kinds & {"fee", "sent back"}, f"nothing is wrong with {listed}"
+        self._cluster.call("ResolveDebits", entry_ids=[listed.id], loss_minor=amount_minor, **WHY)
 
     def _reclaim(self, transfer: Transfer) -> None:
         if self._model.deposits_of(transfer) and not transfer.is_reclaimed:
