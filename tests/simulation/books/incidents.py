@@ -32,6 +32,7 @@ class Incidents(History):
         """The bank's daily files, which keep the dates of their time even if the bank moves an entry later."""
         self._uploaded: set[date] = set()
         self._frozen: set[str] = set()
+        self._run_totals_minor: set[int] = set()
         self._steps: dict[Callable[[], None], float] = {
             self._send: 6,
             self._send_beside_equal_fee: 1,
@@ -188,11 +189,10 @@ class Incidents(History):
         self._check()
 
     def _explain_debit(self, listed: pb.BankTransfer) -> None:
-        """Accept a debit that looks like a second payout. The bank makes none, so another debit must equal it."""
-        amount_minor = listed.entry.amount_minor
-        kinds = {entry.kind for entry in self._bank.entries if entry.key.amount_minor == -amount_minor}
-        assert kinds & {"fee", "sent back"}, f"nothing is wrong with {listed}"
-        self._cluster.call("ResolveDebits", entry_ids=[listed.id], loss_minor=amount_minor, **WHY)
+        """Accept what looks like a second payout. The bank makes none, so another debit must equal a run."""
+        others = {-entry.key.amount_minor for entry in self._bank.entries if entry.kind in ("fee", "sent back")}
+        assert others & self._run_totals_minor, f"nothing is wrong with {listed}"
+        self._cluster.call("ResolveDebits", entry_ids=[listed.id], loss_minor=listed.entry.amount_minor, **WHY)
 
     def _reclaim(self, transfer: Transfer) -> None:
         if self._model.deposits_of(transfer) and not transfer.is_reclaimed:
@@ -314,10 +314,11 @@ class Incidents(History):
         assert not model.find_unanswered_recalls(), f"a run ignores {model.find_unanswered_recalls()}"
         self._note("paid run")
         cluster.call("DownloadPayoutFile", run_id=run.id, actor="eve")
-        for it in sorted(cluster.call("ListPayouts", run_id=run.id).payouts, key=lambda payout: payout.account):
-            if not it.left_out:
-                self._bank.send(self._today, Payout(it.id, it.end_to_end_id, it.iban, it.amount_minor))
-                model.paid_out_minor[it.account] += it.amount_minor
+        payouts = [it for it in cluster.call("ListPayouts", run_id=run.id).payouts if not it.left_out]
+        for it in sorted(payouts, key=lambda payout: payout.account):
+            self._bank.send(self._today, Payout(it.id, it.end_to_end_id, it.iban, it.amount_minor))
+            model.paid_out_minor[it.account] += it.amount_minor
+        self._run_totals_minor.add(sum(payout.amount_minor for payout in payouts))
         cluster.back_up()
         self._check()
         return True
