@@ -2,6 +2,7 @@
 
 The form that was imported first stays recorded. The other form stands for those records, and changes nothing. In
 particular, the parts of a recorded credit are not credited, because staff may have deposited them by hand.
+Only two facts pass from the parts of a debit to its sum: that one is a reversal, and that they name payouts.
 """
 
 from collections import Counter, defaultdict
@@ -20,6 +21,8 @@ class Regrouped(NamedTuple):
     """The entries that the statement has in that form, in order, and then the records of its other entries."""
     replaced: set[int]
     """The positions of those other entries in the statement."""
+    payout_ids: dict[str, str]
+    """A payout that the parts of a recorded debit name, by the ID of that debit, if it names nothing itself."""
 
 
 def regroup(stated: Sequence[BankTransfer], recorded: Sequence[BankTransfer]) -> Regrouped:
@@ -37,14 +40,19 @@ def regroup(stated: Sequence[BankTransfer], recorded: Sequence[BankTransfer]) ->
     for record in recorded:
         if not record.batch_id:
             sums[_money_of([record])].append(record)
-    records, replaced = list[BankTransfer](), set[int]()
+    records, replaced, payout_ids = list[BankTransfer](), set[int](), dict[str, str]()
     for batch in unknown_batches:
         parts = [stated[index] for index in batch]
-        for whole in sums[_money_of(parts)]:
-            if _may_combine(whole, parts) and _take(spare, [whole]):
-                records.append(whole)
-                replaced.update(batch)
-                break
+        candidates = sums[_money_of(parts)]
+        if not (whole := next((it for it in candidates if _may_combine(it, parts) and _take(spare, [it])), None)):
+            continue
+        candidates.remove(whole)
+        replaced.update(batch)
+        has_recall = not whole.is_credit and any(part.is_reversal for part in parts)
+        records.append(replace(whole, is_reversal=whole.is_reversal or has_recall))
+        payout_id = max(part.payout_reference for part in parts)
+        if payout_id and not (whole.is_credit or whole.payout_reference):
+            payout_ids[whole.id] = payout_id
     for index in unknown:
         for parts in parts_by_sum[_money_of([stated[index]])]:
             if _may_combine(stated[index], parts) and _take(spare, parts):
@@ -52,7 +60,7 @@ def regroup(stated: Sequence[BankTransfer], recorded: Sequence[BankTransfer]) ->
                 replaced.add(index)
                 break
     entries = [transfer for index, transfer in enumerate(stated) if index not in replaced]
-    return Regrouped(entries + [replace(record, id="") for record in records], replaced)
+    return Regrouped(entries + [replace(record, id="") for record in records], replaced, payout_ids)
 
 
 def _find_batches(recorded: Iterable[BankTransfer]) -> defaultdict[object, list[list[BankTransfer]]]:

@@ -51,11 +51,12 @@ def find_skipped_days(account: RealAccount, part: Part) -> SkippedDays | None:
 
 def find_uncovered_weekdays(covered_through: str, part: Part) -> SkippedDays | None:
     """Return the days between ``covered_through`` and ``part``, unless there are none apart from a weekend."""
-    if not (days := _days_between(covered_through, _first_day(part))):
-        return None
-    if _count_days(days) > _WEEKEND_DAYS or _is_weekday(days.first_date) or _is_weekday(days.last_date):
-        return days
-    return None
+    first = _first_day(part)
+    # A daily statement may have the previous one's date on its opening balance. A longer one has its first day.
+    is_longer = part.opening_date and _weekdays_between(part.opening_date, part.days[1])
+    if is_longer and not part.previous_closing_date:
+        first = min(first, part.opening_date)
+    return _weekdays_between(covered_through, first)
 
 
 def name_days(first_date: str, last_date: str) -> str:
@@ -94,6 +95,14 @@ def _numbers_calendar_days(account: RealAccount, part: Part) -> bool:
 def _days_between(before: str, after: str) -> SkippedDays | None:
     first = add_days(before, 1)
     return SkippedDays(first, add_days(after, -1)) if first < after else None
+
+
+def _weekdays_between(before: str, after: str) -> SkippedDays | None:
+    if not (days := _days_between(before, after)):
+        return None
+    if _count_days(days) > _WEEKEND_DAYS or _is_weekday(days.first_date) or _is_weekday(days.last_date):
+        return days
+    return None
 
 
 def _count_days(days: SkippedDays) -> int:

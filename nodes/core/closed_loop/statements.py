@@ -78,7 +78,9 @@ class Plan(NamedTuple):
     transfers: list[BankTransfer | State]
     """The record of each entry, or else the reason why the entry has none."""
     regrouped: list[BankTransfer]
-    """The records that count from now on, and that the upload has only as a sum or only in parts."""
+    """The changed records that the upload has only as a sum, or only in parts."""
+    payouts_of_sums: dict[str, str]
+    """The ``payout_ids`` of `nodes.core.closed_loop.batch_bookings.Regrouped`."""
     account: RealAccount | None
     corrections: list[Correction]
     """The corrections that are new or have been filled."""
@@ -128,12 +130,13 @@ def plan_import(
             transfers.append(books.current(transfer))
             seen.add(transfer.id)
     other_ids = books.present - seen
-    regrouped = [books.current(it) for it in recorded.transfers if it.id in other_ids and not it.is_counted]
+    regrouped = [books.current(it) for it in recorded.transfers if it.id in other_ids and books.current(it) != it]
     if books.has_repeat and not books.faults:
         order = None
     return Plan(
         transfers,
-        [transfer for transfer in regrouped if transfer.is_counted],
+        regrouped,
+        books.payouts_of_sums,
         books.account,
         [correction for correction in corrections.by_id.values() if correction not in recorded.corrections],
         [*missing.values()],
@@ -171,6 +174,7 @@ class _Books:
         self.days = defaultdict[str, dict[str, BankTransfer]](dict)
         self._save(recorded.transfers)
         self.present = set[str]()
+        self.payouts_of_sums = dict[str, str]()
         self.news = list[NewCredits]()
         self.skipped = list[SkippedDays]()
         self.faults = list[Refusal]()
@@ -182,7 +186,8 @@ class _Books:
         keys = sorted(map(key_of, stated))
         correction_id = digest(self.statement.iban, part.opening_minor, part.closing_minor, part.days, keys)
         records = [it for day in sorted({it.booking_date for it in stated}) for it in self.days[day].values()]
-        entries, replaced = regroup(stated, records)
+        entries, replaced, payout_ids = regroup(stated, records)
+        self.payouts_of_sums |= payout_ids
         entries = pair_entries(entries, records)
         start = self.account.first_date if self.account and not self.statement.is_legacy else ""
         has_money = part.closing_minor is not None or not all(transfer.is_foreign for transfer in stated)

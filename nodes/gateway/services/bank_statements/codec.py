@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from datetime import date
 from itertools import islice
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from interbank.money import AMOUNT_MAX, EXPONENTS
 from interbank.names import USER_NAME_RULE, is_user_name
@@ -110,8 +110,10 @@ def _parse_entry(entry: pb.BankStatementEntry, field: str) -> StatementEntry:
     named_id = find_payout_id(order[0]) or find_payout_id(texts[0])
     if not (named_id or entry.is_credit or entry.is_reversal or entry.is_return):
         named_id = find_run_id(f"{order[2]}/{order[0]}/{texts[0]}")  # A recovery may have lost that run.
-    about = bank_reference, *texts, entry.is_return, reference, *order, named_id
-    return StatementEntry(entry.booking_date, *money, *flags, *about, batch_number=entry.batch_number)
+    parsed = StatementEntry(
+        entry.booking_date, *money, *flags, bank_reference, *texts, entry.is_return, reference, *order, named_id
+    )
+    return replace(parsed, batch_number=entry.batch_number)
 
 
 def parse_correction(

@@ -55,7 +55,7 @@ from nodes.gateway.services.bank_statements.codec import (
     parse_correction,
     parse_statement,
 )
-from nodes.gateway.services.bank_statements.payouts import Marks, find_marks
+from nodes.gateway.services.bank_statements.payouts import Marks, find_marks, name_sums
 from nodes.gateway.services.bulk_funding.attempts import load_outcomes
 from nodes.gateway.services.bulk_funding.preview import read_bank
 from nodes.rpc.errors import FailedPrecondition, Unavailable
@@ -181,7 +181,8 @@ async def assess(
     new = [transfer for transfer in stated if transfer.id not in stored]
     new = doubt_equals(new, [transfer for transfer in new if transfer.row_id in outcomes])
     transfers = stored | {transfer.id: transfer for transfer in (*plan.regrouped, *stated, *new)}
-    uploaded = (transfers[key] for key in entries)
+    transfers |= await name_sums(engine, transfers, plan.payouts_of_sums)
+    uploaded = (transfers[key] for key in entries | plan.payouts_of_sums)
     undeposited = [it for it in uploaded if state_of(it, outcomes.get(it.row_id)) is not State.CREDITED]
     marks = await find_marks(engine, statement.bank, undeposited, entries)
     transfers |= {transfer.id: transfer for transfer in marks.transfers}
@@ -195,7 +196,7 @@ async def assess(
         else:
             transfer, outcome = transfers[found.id], outcomes.get(found.row_id)
             items.append(Item(entry, transfer, state_of(transfer, outcome), outcome, stored.get(found.id)))
-    changed_ids = paired.keys() | {transfer.id for transfer in plan.regrouped}
+    changed_ids = paired.keys() | plan.payouts_of_sums.keys() | {transfer.id for transfer in plan.regrouped}
     others = [transfers[key] for key in sorted(changed_ids - entries.keys())]
     return Assessment(statement, recorded.account, plan, items, others, marks)
 

@@ -69,6 +69,20 @@ async def _read_owners(engine: PaymentEngine, bank: str) -> dict[str, str]:
     return owners
 
 
+async def name_sums(
+    engine: PaymentEngine, transfers: Mapping[str, BankTransfer], payout_ids: Mapping[str, str]
+) -> dict[str, BankTransfer]:
+    """Let each sum name the run of a payout that is among its parts, or else that payout."""
+    if not payout_ids:
+        return {}
+    payouts = await engine.read(lambda state: state.store.tables.payouts.load_many({*payout_ids.values()}))
+    run_ids = {payout.id: payout.run_id for payout in payouts.values() if payout.run_id}
+    return {
+        key: replace(transfers[key], payout_reference=run_ids.get(payout_id, payout_id))
+        for key, payout_id in payout_ids.items()
+    }
+
+
 async def find_marks(
     engine: PaymentEngine, bank: str, transfers: Iterable[BankTransfer], entries: Mapping[str, StatementEntry]
 ) -> Marks:

@@ -362,6 +362,11 @@ SKIPS = {
         [daily(4, 70), daily(7, 72, opening_date="2027-01-05", from_date="2027-01-05")],
         None,
     ),
+    "a week that begins without entries": ([daily(4), daily(8, opening_date="2027-01-05")], None),
+    "a balance with the date of a missing Friday": (
+        [daily(7), daily(11, opening_date="2027-01-08")],
+        (PERHAPS, "2027-01-08", "2027-01-08"),
+    ),
     "an overlap with any number": ([daily(4, 70), daily(7, 99, opening_date="2027-01-01")], None),
     "a number that never changes": ([daily(8, 1), daily(11, 1)], None),
     "a report before its day's statement": ([daily(4, 70), daily(5), daily(5, 71), daily(7, 72)], None),

@@ -20,6 +20,7 @@ pytestmark = pytest.mark.slow
 
 ALICE, BOB = reference_of("alice@HDFC"), reference_of("bob@HDFC")
 MON, TUE, WED, TEN_DAYS_LATER = "2026-12-07", "2026-12-08", "2026-12-09", "2026-12-17"
+RUN = PayoutRun("run", "HDFC", 0, "INR", 1, "eve", sealed_at_us=3, downloads="4 eve\n", message_id="M" * 20)
 
 
 def read(*files):
@@ -111,25 +112,13 @@ def batch(amount, direction, *parts):
 
 @pytest.mark.parametrize("step", [1, -1], ids=["the sum first", "the parts first"])
 async def test_a_payout_run_is_sent_once_although_one_file_has_its_sum_and_another_its_parts(office, step):
-    run = PayoutRun(
-        "run",
-        "HDFC",
-        0,
-        "INR",
-        1,
-        "eve",
-        started_at_us=2,
-        sealed_at_us=3,
-        downloads="4 eve\n",
-        message_id="M" * 20,
-    )
     payouts = [
         Payout(new_payout_id(new_id()), "run", user, "HDFC", amount_minor, 1, withdrawal_id="some")
         for user, amount_minor in (("alice", 4000), ("bob", 10000))
     ]
-    await office.store(save_payouts(payouts, [run], []))
+    await office.store(save_payouts(payouts, [RUN], []))
     parts = [(f"{it.amount_minor // 100}", camt.tag("Refs/EndToEndId", end_to_end_id(it.id))) for it in payouts]
-    report = camt.file_of(camt.batch_debit(MON, "140", run.message_id), opening="500", name=camt.REPORT)
+    report = camt.file_of(camt.batch_debit(MON, "140", RUN.message_id), opening="500", name=camt.REPORT)
     first, second = [report, camt.file_of(batch("140", "DBIT", *parts), opening="500")][::step]
     assert {*await upload(office, first)} == {State.PAYOUT_SENT}
     found = await preview(office, second)
@@ -138,6 +127,29 @@ async def test_a_payout_run_is_sent_once_although_one_file_has_its_sum_and_anoth
     stored = await office.gateway.engine.read(lambda state: state.store.tables.payouts.of_run("run"))
     assert [state_of(payout) for payout in stored] == [PayoutState.SENT] * 2
     assert (await office.unmatched(), await office.account()) == ([], (MON, 36000))
+
+
+@pytest.mark.parametrize("is_one_upload", [False, True])
+@pytest.mark.parametrize(
+    ("detail", "expected"), [("run", []), ("lost run", [State.PAYOUT_MISMATCH]), ("recall", [State.REVERSAL])]
+)
+async def test_a_recorded_sum_learns_what_only_its_parts_say(office, detail, expected, is_one_upload):
+    payouts = [Payout(new_payout_id(new_id()), "run", "bob", "HDFC", 7000, 1, withdrawal_id="some") for _ in "12"]
+    if detail == "run":
+        await office.store(save_payouts(payouts, [RUN], []))
+    parts = [("70", camt.tag("Refs/EndToEndId", end_to_end_id(it.id))) for it in payouts]
+    if detail == "recall":
+        parts = [("70", camt.tag("RtrInf/Rsn/Cd", "FOCR"))] * 2
+    files = (
+        camt.file_of(camt.batch_debit(MON, "140"), name=camt.REPORT),
+        camt.file_of(batch("140", "DBIT", *parts)),
+    )
+    for chosen in [files] if is_one_upload else [files[:1], files[1:]]:
+        await upload(office, *chosen)
+    assert [found.state for found in await office.unmatched()] == expected
+    stored = await office.gateway.engine.read(lambda state: state.store.tables.payouts.of_run("run"))
+    assert [state_of(payout) for payout in stored] == [PayoutState.SENT] * 2 * (detail == "run")
+    assert not (await preview(office, *files)).has_news
 
 
 @pytest.mark.parametrize(("step", "gains", "waiting"), [(1, [0, 0], [14000]), (-1, [4000, 10000], [])])
