@@ -168,7 +168,7 @@ class Proposal(google.protobuf.message.Message):
     decided_by: builtins.str
     """The user name of the operator who accepted or rejected the proposal. It is empty if no operator has done so."""
     explanation: builtins.str
-    """The reason why the proposal is refused, unconfirmed or cancelled. It is empty in the other states."""
+    """The reason why the proposal is refused, unconfirmed or cancelled, or what a done proposal has left out."""
     transaction_id: builtins.str
     """For a change to an account, the ID of the transaction that the request creates. It is empty for other
     requests.
@@ -209,8 +209,7 @@ class Proposal(google.protobuf.message.Message):
     @property
     def duplicate_transaction_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """While a deposit or a withdrawal is waiting, the IDs of the committed transactions of the last 24 hours with the
-        same kind, account and amount, except those of `duplicate_proposal_ids`. Only the 100 newest transactions of
-        the account's owner are searched.
+        same kind, account and amount, except those of `duplicate_proposal_ids`.
         """
 
     @property

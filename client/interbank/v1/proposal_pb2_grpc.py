@@ -97,6 +97,9 @@ class ProposalServiceServicer(object):
         """Accepts another operator's proposal and starts its request, which continues even if this call is cancelled.
         The call returns the proposal with the result, or after three seconds in `PROPOSAL_STATE_RUNNING`.
 
+        If a fact on which the request depends is no longer as the proposal shows it, such as a leaver's IBAN, the
+        proposal is cancelled instead. In a list of members or payouts, only that row is left out.
+
         If `Proposal.can_finish` is true, the call runs the request again, which does only what is left. It does not
         repeat a step that a bank has declined, nor a deposit or a withdrawal that has since been made by hand. Any other
         proposal that is not waiting is returned unchanged.

@@ -14,6 +14,7 @@ from nodes.core.closed_loop.short_references import short_reference
 from nodes.core.kinds import FROM_BANK, FUNDING
 from nodes.core.models import Kind, Reason, Transaction
 from nodes.gateway.access import Access
+from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.people import find_user
 from nodes.gateway.services.accounts.reversals import (
@@ -23,6 +24,7 @@ from nodes.gateway.services.accounts.reversals import (
     read_refundable,
 )
 from nodes.gateway.services.bulk_funding.funder import find_made_by_hand, refuse_made_by_hand
+from nodes.gateway.services.cash.floats import find_committed
 from nodes.gateway.services.payments.operator_orders import judge_order, name_account, parse_change
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
 from nodes.gateway.services.proposals.premises import Premises
@@ -30,9 +32,9 @@ from nodes.gateway.services.users.actions import describe_names
 from nodes.gateway.services.users.premises import role_premise
 from nodes.presentation import cautions
 from nodes.rpc.errors import FailedPrecondition, invalid_fields
+from nodes.storage.search import terms
 
 _DUPLICATE_AGE_MAX_US = 24 * 3600 * 10**6
-_DUPLICATE_SEARCH_MAX = 100
 _ACCOUNT_CHANGES = {
     Kind.DEPOSIT: ("Deposit {amount} into {account}", "The account's owner can spend the money immediately."),
     Kind.WITHDRAWAL: ("Withdraw {amount} from {account}", "The money is taken from the available balance."),
@@ -96,17 +98,20 @@ async def _find_duplicates(request: pb.ChangeAccountRequest, engine: PaymentEngi
     if (change := parse_change(request)).kind not in FUNDING:
         return set()
     owner = change.payee if change.kind in FROM_BANK else change.payer
-    effect_of = attrgetter("kind", "payer_bank", "amount_minor", "currency")
-    recent = await engine.query(
-        lambda state: state.store.history(owner, state.coordinator.last_sequence + 1, _DUPLICATE_SEARCH_MAX)
-    )
-    return {
-        format_transaction_id(*decision.transaction.key)
-        for decision in recent
-        if decision.is_committed
-        and effect_of(decision.transaction) == effect_of(change)
-        and clock.now_us() - decision.decided_at_us < _DUPLICATE_AGE_MAX_US
-    }
+    effect_of = attrgetter("payer_bank", "amount_minor", "currency")
+
+    async def read(state: ReadState) -> set[str]:
+        found, newest_first = set(), range(state.last_sequence, 0, -1)
+        term = terms.by_user(owner, change.payer_bank)
+        async for decision in find_committed(state.store, term, {change.kind}, newest_first):
+            if clock.now_us() - decision.decided_at_us >= _DUPLICATE_AGE_MAX_US:
+                break
+            made = decision.transaction
+            if owner in (made.payer, made.payee) and effect_of(made) == effect_of(change):
+                found.add(format_transaction_id(*made.key))
+        return found
+
+    return await engine.read(read)
 
 
 async def _refuse_if_made_by_hand(request: pb.ChangeAccountRequest, engine: PaymentEngine) -> None:

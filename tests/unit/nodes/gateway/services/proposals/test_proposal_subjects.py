@@ -96,6 +96,13 @@ async def test_a_duplicate_from_a_forgotten_proposal_or_from_the_certificate_is_
     assert len((await newest(desk)).duplicate_transaction_ids) == 2
 
 
+async def test_no_number_of_later_transactions_hides_a_duplicate(desk):
+    made = await run(desk, form())
+    for _ in range(101):
+        await run(desk, form(amount_minor=1))
+    assert (await desk.propose("ChangeAccount", **form())).duplicate_transaction_ids == [made.transaction_id]
+
+
 @pytest.mark.slow
 async def test_a_deposit_at_another_bank_or_a_day_later_and_a_withdrawal_are_no_duplicates(desk, monkeypatch):
     made = await run(desk, form())
