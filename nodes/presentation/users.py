@@ -35,6 +35,11 @@ class ImportSummary(NamedTuple):
     has_effect: bool
 
 
+def describe_refusal(refusal: str) -> str:
+    """Say why a new account is not opened, and where staff can correct that."""
+    return f"Not opened, because {refusal}. On the user's page, you can open the account with another amount."
+
+
 def describe_imported(member: admin_pb2.ImportedMember, verdict: admin_pb2.ImportVerdict) -> ProposalStep:
     """Return the step that shows one member of an import."""
     step = ProposalStep(action="Skip an existing member", account=f"{member.name}@{member.bank}")
@@ -47,6 +52,9 @@ def describe_imported(member: admin_pb2.ImportedMember, verdict: admin_pb2.Impor
         step.action = "Add and invite by mail" if verdict.is_mailed else "Add without a link"
         step.amount_minor = member.opening_minor
         step.note += f" ({member.language})" if member.language else ""
+    if verdict.account_refusal:
+        step.action, step.state = "Add without an open account", STEP_STATE_DECLINED
+        step.note = " · ".join(filter(None, [step.note, describe_refusal(verdict.account_refusal)]))
     step.action += ", with a shared address" if verdict.shares_address else ""
     return step
 
@@ -63,6 +71,8 @@ def summarize_import(
     shared = [member.name for member, verdict in pairs if verdict.shares_address]
     mailed, total_minor = sum(it.is_mailed for it in verdicts), sum(member.opening_minor for member in added)
     total, details, warnings = format_money(total_minor, currency), [], []
+    if unopened := [member.name for member, verdict in pairs if verdict.account_refusal]:
+        total = f"up to {total}"
     title = f"Import {_count_members(len(added))}"
     if total_minor:
         title += f", and create {total}"
@@ -83,6 +93,11 @@ def summarize_import(
         warnings.append(
             f"These members would share an email address with another user: {shorten(shared)}. Whoever reads its"
             " mail can use all of those accounts."
+        )
+    if unopened:
+        warnings.append(
+            "The opening balances exceed the bank's ceiling, so these members would be added without an open"
+            f" account: {shorten(unopened)}. Correct the file, or open their accounts with less afterwards."
         )
     ordered = dict(sorted(groups.items(), key=lambda group: len(group[1])))
     return ImportSummary(title, details, warnings, ordered, bool(added or updated))

@@ -40,7 +40,8 @@ def user_leave(
     """Let up to 1,000 members leave.
 
     The command shows their balances, and asks before it withdraws them, closes the accounts and disables the
-    logins. The next payout run for members pays the money. If the command is interrupted, repeat it.
+    logins. The next payout run for members pays the money. If the command is interrupted, repeat it: it counts
+    those who have left earlier, and finishes the others.
 
     The exit code is 3 if a member is left out, for example because her account is frozen.
 
@@ -66,7 +67,8 @@ def user_leave(
     money = partial(format_money, currency=config.currency)
     with connect_gateway(config) as gateway:
         rows = gateway.preview_offboarding(query).rows
-        left_out = {row.leaver.name: row.obstacle for row in rows if row.obstacle}
+        left_out = {row.leaver.name: row.obstacle for row in rows if row.obstacle and not row.has_left}
+        left_earlier = [row.leaver.name for row in rows if row.has_left]
         ready = [row for row in rows if not row.obstacle]
         amounts = {row.leaver.name: sum(each.amount_minor for each in row.leaver.balances) for row in ready}
         table = [[row.leaver.name, money(amounts[row.leaver.name]), row.destination] for row in ready]
@@ -87,5 +89,8 @@ def user_leave(
     withdrawn_minor = sum(amounts[name] for name in left)
     lines = [f"{name} is left out: {obstacle}" for name, obstacle in left_out.items()]
     lines.append(f"left: {len(left):,} of {len(rows):,}, with {money(withdrawn_minor)} to pay out")
-    print_result(output, "\n".join(lines), left=left, left_out=left_out, withdrawn_minor=withdrawn_minor)
+    if left_earlier:
+        lines.append(f"left earlier: {len(left_earlier):,}")
+    members = {"left": left, "left_earlier": left_earlier, "left_out": left_out}
+    print_result(output, "\n".join(lines), **members, withdrawn_minor=withdrawn_minor)
     sys.exit(DECLINED if left_out else OK)

@@ -47,7 +47,9 @@ def test_members_leave_and_only_the_one_who_was_paid_is_erased_a_month_later(tmp
         assert cluster.report(*leave, "--dry-run", expect=3)["left"] == []
         report = cluster.report(*leave, expect=3)
         assert (report["left"], [*report["left_out"]], report["withdrawn_minor"]) == (["m1", "m2"], ["m3"], 1000)
-        assert cluster.report(*leave, expect=3)["left"] == []
+        again = cluster.report(*leave, expect=3)
+        assert (again["left"], again["left_earlier"], [*again["left_out"]]) == ([], ["m1", "m2"], ["m3"])
+        cluster.run("user", "leave", "m1", "m2", "--reason", "graduated")
         cluster.run("audit")
         with connect_gateway(load_config(files.config)) as gateway:
             gateway.change_user(ChangeUserRequest(name="m1", paid_minor=500, actor="dave", reason="in cash"))

@@ -242,6 +242,7 @@ class UserAccount(google.protobuf.message.Message):
     OPENING_MINOR_FIELD_NUMBER: builtins.int
     IBAN_FIELD_NUMBER: builtins.int
     IS_PENDING_FIELD_NUMBER: builtins.int
+    REFUSAL_FIELD_NUMBER: builtins.int
     bank: builtins.str
     """The name of the bank that holds the account, such as `HDFC`."""
     opening_minor: builtins.int
@@ -250,6 +251,8 @@ class UserAccount(google.protobuf.message.Message):
     """The IBAN of the account, if it has one. It can be set only through `ApplyUsers`."""
     is_pending: builtins.bool
     """True if the bank has not opened the account yet. It is used only in responses."""
+    refusal: builtins.str
+    """Why the bank has refused to open the pending account, in words, or else empty. It is used only in responses."""
     def __init__(
         self,
         *,
@@ -257,8 +260,9 @@ class UserAccount(google.protobuf.message.Message):
         opening_minor: builtins.int = ...,
         iban: builtins.str = ...,
         is_pending: builtins.bool = ...,
+        refusal: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "iban", b"iban", "is_pending", b"is_pending", "opening_minor", b"opening_minor"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "iban", b"iban", "is_pending", b"is_pending", "opening_minor", b"opening_minor", "refusal", b"refusal"]) -> None: ...
 
 Global___UserAccount: typing_extensions.TypeAlias = UserAccount
 
@@ -1208,12 +1212,15 @@ class ChangeUserRequest(google.protobuf.message.Message):
 
     @property
     def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___UserAccount]:
-        """Additional accounts to open for the user. Existing accounts are not affected."""
+        """Additional accounts to open for the user. Existing accounts are not affected, but one that its bank has
+        refused to open is ordered again, with the new opening balance.
+        """
 
     @property
     def merchant(self) -> Global___Merchant:
         """Registers the user as a merchant, or replaces all fields of an existing registration. Only a
-        customer can be a merchant. This change does not revoke the user's sessions.
+        customer can be a merchant. A member who has used a mailed link loses her password, passkeys and sessions.
+        Any other user keeps them.
         """
 
     def __init__(
@@ -1535,12 +1542,15 @@ class PreviewOffboardingResponse(google.protobuf.message.Message):
         DISPLAY_NAME_FIELD_NUMBER: builtins.int
         DESTINATION_FIELD_NUMBER: builtins.int
         OBSTACLE_FIELD_NUMBER: builtins.int
+        HAS_LEFT_FIELD_NUMBER: builtins.int
         display_name: builtins.str
         """The member's display name, if she has one."""
         destination: builtins.str
         """Where the money would be paid, in words."""
         obstacle: builtins.str
         """Why the member cannot leave, in words. It is empty if she can."""
+        has_left: builtins.bool
+        """True if the only obstacle is that the member has already left."""
         @property
         def leaver(self) -> Global___Leaver:
             """The member with her current balances, as `OffboardUsers` takes her."""
@@ -1552,9 +1562,10 @@ class PreviewOffboardingResponse(google.protobuf.message.Message):
             display_name: builtins.str = ...,
             destination: builtins.str = ...,
             obstacle: builtins.str = ...,
+            has_left: builtins.bool = ...,
         ) -> None: ...
         def HasField(self, field_name: typing.Literal["leaver", b"leaver"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["destination", b"destination", "display_name", b"display_name", "leaver", b"leaver", "obstacle", b"obstacle"]) -> None: ...
+        def ClearField(self, field_name: typing.Literal["destination", b"destination", "display_name", b"display_name", "has_left", b"has_left", "leaver", b"leaver", "obstacle", b"obstacle"]) -> None: ...
 
     ROWS_FIELD_NUMBER: builtins.int
     @property
@@ -1711,6 +1722,7 @@ class ImportVerdict(google.protobuf.message.Message):
     SHARES_ADDRESS_FIELD_NUMBER: builtins.int
     LINK_FIELD_NUMBER: builtins.int
     CONTACT_VERSION_FIELD_NUMBER: builtins.int
+    ACCOUNT_REFUSAL_FIELD_NUMBER: builtins.int
     outcome: Global___ImportOutcome.ValueType
     """Whether the member is added, skipped, invited again or refused."""
     error: builtins.str
@@ -1724,6 +1736,10 @@ class ImportVerdict(google.protobuf.message.Message):
     contact_version: builtins.int
     """With `gets_contact`, a number that changes with the member's present contact. A proposal sets no contact that
     has changed since it was made.
+    """
+    account_refusal: builtins.str
+    """Why the bank refuses to open a new member's account, in words, or else empty. In a preview, it is a prediction
+    from the bank's ceiling. The member is added nevertheless, and `ChangeUser` can order her account again.
     """
     @property
     def link(self) -> interbank.v1.activation_pb2.ActivationLink:
@@ -1739,9 +1755,10 @@ class ImportVerdict(google.protobuf.message.Message):
         shares_address: builtins.bool = ...,
         link: interbank.v1.activation_pb2.ActivationLink | None = ...,
         contact_version: builtins.int = ...,
+        account_refusal: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["link", b"link"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["contact_version", b"contact_version", "error", b"error", "gets_contact", b"gets_contact", "is_mailed", b"is_mailed", "link", b"link", "outcome", b"outcome", "shares_address", b"shares_address"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account_refusal", b"account_refusal", "contact_version", b"contact_version", "error", b"error", "gets_contact", b"gets_contact", "is_mailed", b"is_mailed", "link", b"link", "outcome", b"outcome", "shares_address", b"shares_address"]) -> None: ...
 
 Global___ImportVerdict: typing_extensions.TypeAlias = ImportVerdict
 

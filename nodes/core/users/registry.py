@@ -7,7 +7,7 @@ audit does not need to read them. A user's record contains only a digest of the 
 The file users.json is only an input to the registry; see `nodes.core.users.user_plan`.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum, auto
 from hashlib import sha256
@@ -576,15 +576,18 @@ def check_subjects(users: Iterable[User], holders: Iterable[User]) -> None:
             )
 
 
-def add_accounts(user: User, accounts: Iterable[UserAccount]) -> User:
-    """Return the user with ``accounts`` added.
+def add_accounts(user: User, accounts: Iterable[UserAccount], refused: Collection[str] = ()) -> User:
+    """Return the user with ``accounts`` added. At the banks in ``refused``, they replace the unopened account.
 
-    Raises `RegistryError` if the user already has an account at one of the banks, with a different opening
+    Raises `RegistryError` if the user already has an account at another of the banks, with a different opening
     balance.
     """
     for account in accounts:
         if (known := user.account_at(account.bank)) is None:
             user = replace(user, accounts=(*user.accounts, account))
+        elif account.bank in refused:
+            again = replace(account, iban=known.iban)
+            user = replace(user, accounts=tuple(again if other is known else other for other in user.accounts))
         elif known.opening_minor != account.opening_minor:
             raise RegistryError(
                 f"{user.name} already has an account at {account.bank}: to add money, make a deposit instead"

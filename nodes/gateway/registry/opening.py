@@ -11,18 +11,20 @@ account did not exist yet.
 """
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 
 from msgspec.structs import replace
 
+from interbank.deadlines import deadlines
 from nodes.common.clock import clock
+from nodes.common.waiting import Deadline
 from nodes.core.consent import fingerprint
 from nodes.core.coordinator import Answer, Decided, IdempotencyConflict, Request
 from nodes.core.models import BY_OPERATOR, THE_BANK, Consent, Kind, Reason, Transaction
-from nodes.core.users.registry import User
+from nodes.core.users.registry import User, UserAccount
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.live import LiveRegistry
@@ -38,7 +40,7 @@ _POLL_INTERVAL_S = 0.05
 _RETRY_INTERVAL_S = 0.5
 _REMEDIES = {
     Reason.CURRENCY_MISMATCH: "",
-    Reason.BALANCE_LIMIT_EXCEEDED: "; lower the opening balance, or raise the ceiling and restart the cluster",
+    Reason.BALANCE_LIMIT_EXCEEDED: "; open it with a lower balance, or raise the ceiling and restart the cluster",
     Reason.OPENING_BALANCE_DIFFERS: "; set that balance in users.json",
     Reason.MANAGED_BY_BANK: "; set the opening balance to 0 in users.json",
 }
@@ -62,9 +64,15 @@ class AccountOpener:
         self._refused: dict[tuple[str, str], tuple[int, Reason]] = {}
         """The opening balance and the reason, by user and bank."""
         self._wakeup = asyncio.Event()
+        self._is_running = False
 
-    async def count(self, state: GatewayState) -> None:
-        """Count the pending accounts, and wake `run` to open them. Call this in an engine query."""
+    async def count(self, state: GatewayState, retried: Iterable[tuple[str, str]] = ()) -> None:
+        """Count the pending accounts, and wake `run` to open them. Call this in an engine query.
+
+        ``retried`` contains the user and the bank of each refused account that staff have ordered again.
+        """
+        for key in retried:
+            self._refused.pop(key, None)
         counts = await state.store.registry.count_pending()
         self._pending = {bank: count for bank, count in counts.items() if bank in self._registry.banks}
         self._due = set(self._pending)
@@ -83,6 +91,12 @@ class AccountOpener:
         pending = sum(count for bank, count in self._pending.items() if connected.get(bank))
         return max(0, pending - sum(bool(connected.get(bank)) for _, bank in self._refused))
 
+    async def wait(self) -> None:
+        """Give the connected banks a moment to open or refuse their pending accounts."""
+        deadline = Deadline(deadlines.peer_call_s)
+        while self._is_running and self.remaining and not deadline.has_expired():  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_INTERVAL_S)
+
     def warnings(self) -> Iterator[NodeWarning]:
         """Yield a warning for each problem that prevents accounts from being opened."""
         for bank, count in sorted(self._pending.items()):
@@ -95,7 +109,7 @@ class AccountOpener:
 
     async def run(self) -> None:
         """Open pending accounts as their banks become available, until cancelled."""
-        coordinator = self._engine.coordinator
+        coordinator, self._is_running = self._engine.coordinator, True
         while True:
             self._wakeup.clear()
             self._note_waiting()
@@ -195,6 +209,20 @@ async def _is_recorded(opening: Transaction, state: GatewayState) -> bool:
     return any(
         (each.payee_bank, each.amount_minor) == (opening.payee_bank, opening.amount_minor) for each in recorded
     )
+
+
+async def find_refusal(name: str, account: UserAccount, state: GatewayState, after: int = 0) -> Reason | None:
+    """Return why a bank has refused the latest attempt to open an account with its balance, if it has.
+
+    Only the declines whose sequence numbers exceed ``after`` count.
+    """
+    terms, reason = (account.bank, account.opening_minor), None
+    for decision in await state.store.opens_of(name):
+        if (decision.transaction.payee_bank, decision.transaction.amount_minor) == terms:
+            if decision.is_committed:
+                return None
+            reason = decision.reason if decision.sequence > after else None
+    return reason if reason in _REMEDIES else None
 
 
 def opening_of(user: str, bank: str, opening_minor: int, currency: str) -> Transaction:

@@ -63,6 +63,8 @@ class ImportReport:
     """The existing users who received a contact. Each is also in one of the lists above."""
     mailed: list[str] = field(default_factory=list)
     """The added or renewed users whose invitations are mailed."""
+    unopened: dict[str, str] = field(default_factory=dict)
+    """The added users whose accounts their banks have refused, each with the reason."""
     refused: list[str] = field(default_factory=list)
 
 
@@ -193,6 +195,8 @@ class UserImport:
         }[verdict.outcome].append(name)
         if verdict.gets_contact:
             report.updated.append(name)
+        if verdict.account_refusal:
+            report.unopened[name] = verdict.account_refusal
         if verdict.is_mailed:
             report.mailed.append(name)
 

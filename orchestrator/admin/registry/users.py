@@ -92,12 +92,22 @@ def send_change(config: ClusterConfig, request: Request) -> tuple[list[str], dic
             while _pending(user, banks) and not deadline.has_expired():
                 time.sleep(deadline.pause_s)
                 [user] = gateway.list_users(prefix=user.name, page_size=1).users
+    for account in user.accounts:
+        if account.bank in banks and account.refusal:
+            notes.append(describe_unopened(user.name, account.refusal))
     notes += [
-        f"{user.name}@{bank} is not open yet: either {bank} is unavailable and will open it later, or it has"
-        " refused, for example because the opening balance exceeds its ceiling; `cluster status` says which"
+        f"{user.name}@{bank} is not open yet: {bank} opens it once it is available"
         for bank in _pending(user, banks)
     ]
     return notes, link
+
+
+def describe_unopened(name: str, refusal: str) -> str:
+    """Return a line that reports an account which its bank has refused."""
+    return (
+        f"the account of {name} is not open, because {refusal}: open it with another amount, with"
+        f" `cluster user set {name} --account BANK=AMOUNT`"
+    )
 
 
 def require_activation_page(config: ClusterConfig) -> None:
@@ -153,4 +163,4 @@ def confirm(call: Callable[[], _Response]) -> _Response:
 
 
 def _pending(user: admin_pb2.User, banks: Collection[str]) -> list[str]:
-    return [each.bank for each in user.accounts if each.is_pending and each.bank in banks]
+    return [each.bank for each in user.accounts if each.is_pending and not each.refusal and each.bank in banks]

@@ -45,7 +45,7 @@ from nodes.gateway.services.proposals.action import (
     reauthenticate,
     warn,
 )
-from nodes.gateway.services.users import claims, codec, leavers, premises
+from nodes.gateway.services.users import claims, codec, leavers, openings, premises
 from nodes.gateway.services.users.offboarding import parse_destination
 from nodes.gateway.services.users.premises import Granting
 from nodes.gateway.services.users.task_progress import (
@@ -206,6 +206,7 @@ async def _describe_new_user(request: pb.AddUserRequest, scope: Scope) -> Descri
         login.append(_describe_language(request.language))
     common = list(_describe_common_fields(request, None, currency))
     linked = await _describe_linked_accounts(name, request, scope.engine)
+    linked += await _warn_of_ceilings(name, request, scope)
     details = [("User", name), ("Role", _ROLES[role]), *login, *linked, *common]
     kind = "cashier" if request.merchant.is_cashier else "merchant" if request.merchant.name else role.name.lower()
     title = f"Add the {kind} {name}"
@@ -230,6 +231,12 @@ async def _describe_linked_accounts(name: str, request: Granting, engine: Paymen
     ]
     unknown = "{bank} is not responding. If it has its own ledger, it may already hold money for this name."
     return details + [("Existing account", unknown.format(bank=bank)) for bank in errors]
+
+
+async def _warn_of_ceilings(name: str, request: Granting, scope: Scope) -> list[Detail]:
+    accounts = [(name, it.bank, it.opening_minor) for it in codec.accounts_from_proto(request.accounts)]
+    refusals = await openings.predict_refusals(accounts, scope.engine, scope.access.currency)
+    return warn(*(f"{account} will not be opened, because {why}." for account, why in refusals.items()))
 
 
 async def _describe_user_change(request: pb.ChangeUserRequest, scope: Scope) -> Description:
@@ -274,6 +281,7 @@ async def _describe_user_change(request: pb.ChangeUserRequest, scope: Scope) -> 
         effect = "The user's sessions and API keys are revoked, and the user's webhook endpoints are suspended."
         details.insert(-1, ("Side effects", effect))
     details[-1:-1] = warn(_warn_of_merchant_change(request, user))
+    details[-1:-1] = await _warn_of_ceilings(user.name, request, scope)
     if user.role == Role.CUSTOMER and request.HasField("role") and Role(request.role) != user.role:
         details.insert(-1, ("Promotion", "The user's password and passkeys are removed."))
     title = f"Change the {user.role.name.lower()} {user.name}: {subjects}"
@@ -517,6 +525,14 @@ async def _list_steps(request: KeyedRequest, engine: PaymentEngine, _: int) -> l
     return await engine.query(partial(list_task_steps, request))
 
 
+async def _list_grant_steps(
+    request: Granting, engine: PaymentEngine, after: int
+) -> list[proposal_pb2.ProposalStep]:
+    name, accounts = parse_name(request.name), codec.accounts_from_proto(request.accounts)
+    refused = await engine.query(partial(openings.list_refused_steps, name, accounts, after))
+    return await _list_steps(request, engine, after) + refused
+
+
 ADD_USER = Action(
     pb.AddUserRequest,
     subject=_name_user,
@@ -525,7 +541,7 @@ ADD_USER = Action(
     effect=lambda request: (request.role, bool(request.merchant.name), request.float_minor),
     is_repeat=_is_repeat,
     asks_for_passkey=lambda _: True,
-    list_steps=_list_steps,
+    list_steps=_list_grant_steps,
 )
 CHANGE_USER = Action(
     pb.ChangeUserRequest,
@@ -538,6 +554,7 @@ CHANGE_USER = Action(
     is_protective=lambda request: not _unprotective_fields(request),
     is_repeat=_is_repeat,
     asks_for_passkey=lambda request: bool(_unprotective_fields(request)),
+    list_steps=_list_grant_steps,
 )
 SECURE_USER = Action(
     pb.SecureUserRequest,

@@ -1,17 +1,18 @@
 """The operator's action that imports a list of members (`nodes.gateway.services.users.importing`)."""
 
 from collections.abc import Sequence
+from copy import deepcopy
 from functools import partial
 
 from interbank.v1 import admin_pb2 as pb
-from interbank.v1.proposal_pb2 import STEP_STATE_DONE, STEP_STATE_LEFT, ProposalStep
+from interbank.v1.proposal_pb2 import STEP_STATE_DECLINED, STEP_STATE_DONE, STEP_STATE_LEFT, ProposalStep
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import parse_reason
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, reauthenticate, warn
 from nodes.gateway.services.proposals.premises import Premises
-from nodes.gateway.services.users.importing import PAGE, Importer
+from nodes.gateway.services.users.importing import PAGE, Importer, explain_refusal
 from nodes.gateway.services.users.premises import mail_premise
 from nodes.presentation.users import describe_imported, summarize_import
 from nodes.rpc.errors import FailedPrecondition
@@ -40,12 +41,20 @@ async def _list_steps(request: pb.ImportUsersRequest, engine: PaymentEngine, _: 
             await state.store.registry.load_users(names),
             await state.store.registry.load_display_rows(names),
         )
+        pending = await state.store.registry.load_pending(names)
         for member in page:
-            steps.append(step := describe_imported(member, member.proposed))
+            verdict = deepcopy(member.proposed)
+            if verdict.outcome == pb.IMPORT_OUTCOME_ADDED and (user := users.get(member.name)):
+                # The bank's answer replaces the prediction. Staff may since have chosen another balance.
+                account = user.account_at(member.bank)
+                is_open = member.name not in pending and account and account.opening_minor == member.opening_minor
+                verdict.account_refusal = "" if is_open else await explain_refusal(member, state)
+            steps.append(step := describe_imported(member, verdict))
             if member.proposed.gets_contact or member.proposed.outcome == pb.IMPORT_OUTCOME_ADDED:
                 contact = rows[member.name].contact if member.name in rows else ""
                 is_done = member.name in users and contact == member.contact
-                step.state = STEP_STATE_DONE if is_done else STEP_STATE_LEFT
+                ended = STEP_STATE_DECLINED if verdict.account_refusal else STEP_STATE_DONE
+                step.state = ended if is_done else STEP_STATE_LEFT
         return steps
 
     return [step for page in pages(request.members, PAGE) for step in await engine.query(partial(read, page))]

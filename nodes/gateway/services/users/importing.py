@@ -33,7 +33,7 @@ from nodes.core.users.display_names import CONTACT_SEPARATOR, DisplayName, has_l
 from nodes.core.users.enrolment import NAMES_MAX
 from nodes.core.users.mail import Mail, MailKind, address_in, expiry_us, is_invited_by_mail
 from nodes.core.users.merchants import MerchantNames
-from nodes.core.users.registry import DeclaredUser, RegistryError, User, new_user
+from nodes.core.users.registry import DeclaredUser, RegistryError, User, UserAccount, new_user
 from nodes.gateway.access import Access
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.batch import GatewayState
@@ -42,7 +42,7 @@ from nodes.gateway.fields import KEY_RULE, check_field, is_key, parse_amount, pa
 from nodes.gateway.registry.idempotency import fingerprint_of
 from nodes.gateway.services.credentials.activation import invite, load_contact
 from nodes.gateway.services.proposals.action import after_first_commit
-from nodes.gateway.services.users import codec
+from nodes.gateway.services.users import codec, openings
 from nodes.rpc.context import Caller
 from nodes.rpc.errors import FailedPrecondition
 from nodes.storage.copy import pages
@@ -95,6 +95,11 @@ class Importer:
         for member, verdict in zip(self._members, verdicts, strict=True):
             if _sets_contact(verdict) and (mailbox := _mailbox_of(member)):
                 verdict.shares_address |= counts[mailbox] > 1
+        added = self._list_added(verdicts)
+        accounts = [(member.name, member.bank, member.opening_minor) for member, _ in added]
+        refusals = await openings.predict_refusals(accounts, self._engine, self._access.currency)
+        for member, verdict in added:
+            verdict.account_refusal = refusals.get(f"{member.name}@{member.bank}", "")
         return verdicts
 
     async def require_valid(self) -> list[_Verdict]:
@@ -112,7 +117,15 @@ class Importer:
         with after_first_commit():
             for page in others:
                 verdicts += await self._engine.query(partial(self._commit, page, why))
+            if funded := [pair for pair in self._list_added(verdicts) if pair[0].opening_minor]:
+                await self._access.opener.wait()
+                for some in pages(funded, PAGE):
+                    await self._engine.query(partial(_add_refusals, some))
         return verdicts
+
+    def _list_added(self, verdicts: Sequence[_Verdict]) -> list[tuple[_Member, _Verdict]]:
+        pairs = zip(self._members, verdicts, strict=True)
+        return [(member, verdict) for member, verdict in pairs if verdict.outcome == pb.IMPORT_OUTCOME_ADDED]
 
     async def _ask_banks(self) -> None:
         """List the connected banks' accounts. A bank that was told the new names could claim to have them."""
@@ -240,6 +253,18 @@ class Importer:
             )
             await self._access.opener.count(state)
         return verdicts
+
+
+async def explain_refusal(member: _Member, state: GatewayState) -> str:
+    """Return why a bank has refused to open a member's account with the row's balance, or an empty string."""
+    return await openings.explain_refusal(member.name, UserAccount(member.bank, member.opening_minor), state)
+
+
+async def _add_refusals(added: Sequence[tuple[_Member, _Verdict]], state: GatewayState) -> None:
+    pending = await state.store.registry.load_pending([member.name for member, _ in added])
+    for member, verdict in added:
+        if member.name in pending:
+            verdict.account_refusal = await explain_refusal(member, state)
 
 
 def _mailbox_of(member: _Member) -> str:

@@ -25,7 +25,7 @@ from nodes.gateway.services.proposals.premises import Premises, shown_premises
 from nodes.gateway.services.users import codec
 from nodes.gateway.services.users.offboarding import PAGE, explain_exclusion, parse_destination, refuse_non_member
 from nodes.gateway.services.users.premises import load_departures
-from nodes.gateway.services.users.task_progress import find_obstacle, read_balances
+from nodes.gateway.services.users.task_progress import find_obstacle, is_leaving, read_final_balances
 from nodes.presentation.payouts import NOTE_TEXTS, describe_hold
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from nodes.storage.copy import pages
@@ -146,30 +146,46 @@ async def _load_names(requests: Sequence[pb.OffboardUserRequest], state: Gateway
     return await state.store.registry.load_display_names(_names_of(requests))
 
 
+async def _read_open_accounts(request: pb.OffboardUserRequest, user: User, engine: PaymentEngine) -> str:
+    """Add the balances of a member's open accounts to her request, and return what blocks one of them, if any."""
+    for bank in (account.bank for account in user.accounts if engine.banks.is_allowed(account.bank)):
+        response = await read_final_balances(engine, user, bank)
+        posted_minor = sum(balance.posted_minor for balance in response.balances)
+        if obstacle := find_obstacle(response, f"{user.name}@{bank}", posted_minor):
+            return obstacle
+        if response.balances[0].status != ACCOUNT_STATUS_CLOSED:
+            request.balances.add(bank=bank, amount_minor=posted_minor)
+    return ""
+
+
+def _has_left(user: User) -> bool:
+    """Return whether a member without an open account has nothing left to do in order to leave."""
+    if user.fingerprint and user.fingerprint.task is Task.OFFBOARD:
+        return not user.fingerprint.is_partial
+    # A later change, such as her payment by hand, has replaced the record of her departure.
+    return bool(user.accounts) and user.is_disabled and not user.locked_at_us
+
+
 async def preview(leavers: Sequence[pb.Leaver], engine: PaymentEngine, access: Access) -> list[_Row]:
     """Return what would happen to each member if she left with her current balances."""
 
-    async def examine(request: pb.OffboardUserRequest, user: User | None) -> str:
+    async def examine(request: pb.OffboardUserRequest, user: User | None) -> _Row:
         del request.balances[:]
         if not is_user_name(request.name):
-            return "this is not a user name"
+            return _Row(obstacle="this is not a user name")
         if (refusal := refuse_non_member(request.name, user)) or user is None:
-            return refusal
+            return _Row(obstacle=refusal)
         try:
-            for bank in (account.bank for account in user.accounts if engine.banks.is_allowed(account.bank)):
-                response = await read_balances(engine, user.name, bank)
-                posted_minor = sum(balance.posted_minor for balance in response.balances)
-                if obstacle := find_obstacle(response, f"{user.name}@{bank}", posted_minor):
-                    return obstacle
-                if response.balances[0].status != ACCOUNT_STATUS_CLOSED:
-                    request.balances.add(bank=bank, amount_minor=posted_minor)
-            last = user.fingerprint
-            if not request.balances and last and last.task is Task.OFFBOARD and not last.is_partial:
-                return f"{user.name} has already left"
+            if obstacle := await _read_open_accounts(request, user, engine):
+                return _Row(obstacle=obstacle)
+            if not request.balances and _has_left(user):
+                return _Row(obstacle=f"{user.name} has already left", has_left=True)
+            if not request.balances and is_leaving(user):  # The interrupted departure has stored her IBAN.
+                request.iban = request.holder = ""
             parse_destination(request, access)
         except (InvalidArgument, Unavailable) as error:
-            return error.brief_message
-        return ""
+            return _Row(obstacle=error.brief_message)
+        return _Row()
 
     _check_list(leavers)
     rows = []
@@ -178,12 +194,12 @@ async def preview(leavers: Sequence[pb.Leaver], engine: PaymentEngine, access: A
             await engine.query(partial(_load_users, page)),
             await engine.query(partial(_load_names, page)),
         )
-        obstacles = await asyncio.gather(*(examine(request, users.get(request.name)) for request in page))
+        examined = await asyncio.gather(*(examine(request, users.get(request.name)) for request in page))
         destinations = await engine.query(partial(describe_destinations, page))
-        for own, obstacle, destination in zip(page, obstacles, destinations, strict=True):
-            leaver = pb.Leaver(name=own.name, balances=own.balances, iban=own.iban, holder=own.holder)
-            name = names.get(own.name, "")
-            rows.append(_Row(leaver=leaver, display_name=name, destination=destination, obstacle=obstacle))
+        for own, row, destination in zip(page, examined, destinations, strict=True):
+            row.leaver.CopyFrom(pb.Leaver(name=own.name, balances=own.balances, iban=own.iban, holder=own.holder))
+            row.display_name, row.destination = names.get(own.name, ""), destination
+            rows.append(row)
     return rows
 
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from interbank.money import format_money
 from interbank.v1 import admin_pb2 as pb
 from nodes.common.clock import clock
-from nodes.core.closed_loop.batches import Row
+from nodes.core.closed_loop.batches import PASSING_REASONS, Row
 from nodes.core.closed_loop.payees import PayeeError, parse_payee
 from nodes.core.closed_loop.payout_destinations import succeed
 from nodes.core.closed_loop.payout_retention import need_their_owner
@@ -42,7 +42,7 @@ from nodes.gateway.services.users import task_progress as tasks
 from nodes.gateway.services.users.premises import load_departure
 from nodes.presentation.declines import explain_decline
 from nodes.rpc.context import Caller, current_caller
-from nodes.rpc.errors import FailedPrecondition, RpcError, invalid_fields
+from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, RpcError, Unavailable, invalid_fields
 from nodes.storage.copy import pages
 from nodes.storage.gateway_tables import delete_payouts, save_payouts
 from nodes.storage.registry_change import erase_display_names
@@ -130,6 +130,12 @@ class _Departure:
         except RpcError as error:
             self.error = error
         return not (self.error or self.use.earlier)
+
+
+def _require_final(decline: Decision) -> None:
+    """Raise `Unavailable` if an outage has caused a decline, so that the request is repeated or finished."""
+    if decline.reason in PASSING_REASONS:
+        raise Unavailable(explain_decline(decline.reason), retry_after_s=RETRY_AFTER_S)
 
 
 async def _together(step: Callable[[_Departure], Awaitable[None]], page: list[_Departure]) -> list[_Departure]:
@@ -224,6 +230,7 @@ class Offboarder:
         else:
             decisions = await self._funder.order_payouts(Kind.WITHDRAWAL, departure.claims, why[1], why[0])
         if declined := next((decision for decision in decisions if not decision.is_committed), None):
+            _require_final(declined)
             order = declined.transaction
             raise FailedPrecondition(
                 f"the withdrawal of {format_money(order.amount_minor, order.currency)} from"
@@ -240,6 +247,7 @@ class Offboarder:
             terms = name, bank, THE_BANK, bank, 0, self._access.currency, why[1], Kind.CLOSE
             closure = Transaction(series.next_id(), *terms, other_initiator=BY_OPERATOR, actor=why[0])
             if not tasks.shows_closure(decision := (await self._submitter.submit(closure)).decision):
+                _require_final(decision)
                 raise FailedPrecondition(
                     f"{name}@{bank} could not be closed ({explain_decline(decision.reason)}): open the user's"
                     " page, which shows what has been withdrawn, and start again"

@@ -66,7 +66,7 @@ from nodes.gateway.services.member_banks.retirement import Retirement
 from nodes.gateway.services.payments.request_codec import parse_mandate_id
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
 from nodes.gateway.services.proposals.action import after_first_commit, current_approval, runs
-from nodes.gateway.services.users import actions, claims, codec, import_action, importing, leavers
+from nodes.gateway.services.users import actions, claims, codec, import_action, importing, leavers, openings
 from nodes.gateway.services.users.codec import USERS_PAGE
 from nodes.gateway.services.users.offboarding import Offboarder
 from nodes.gateway.services.users.task_progress import (
@@ -424,6 +424,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             return known, link, use
 
         added, link, use = await self._query(add)
+        await self._wait_for_openings(user.accounts)
         if request.float_minor and not use.earlier:
             with after_first_commit():
                 await self._tasks.deposit_float(request, why)
@@ -525,6 +526,11 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                         break
         return names
 
+    async def _wait_for_openings(self, accounts: Iterable[rules.UserAccount]) -> None:
+        """Wait briefly, so that the response can say whether a bank has refused an opening balance."""
+        if any(account.opening_minor for account in accounts):
+            await self._access.opener.wait()
+
     async def _require_openable(self, name: str, accounts: Iterable[rules.UserAccount]) -> None:
         """Reject an opening balance at a bank that keeps its own ledger.
 
@@ -569,16 +575,8 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             if merchant or request.remove_merchant:
                 new = rules.set_merchant(new, keep_float(old.merchant, merchant))
             new = await self._bind(new, subject, state) if request.HasField("subject") else new
-            new = rules.check_user(rules.add_accounts(rules.set_limits(replace(new, **fields), limits), accounts))
-            if (
-                old.is_unenrolled
-                and request.HasField("is_disabled")
-                and not request.is_disabled
-                and not old.is_disabled
-            ):
-                raise RegistryError(
-                    f"{name} was removed by {old.enrolled_by}, and only that bank can reinstate the user"
-                )
+            new = rules.set_limits(replace(new, **fields), limits)
+            new = rules.check_user(rules.add_accounts(new, accounts, await openings.load_refusals(old, state)))
             new = self._set_status(new, request, caller) if request.HasField("is_disabled") else new
             new, link = await self._invite_if_asked(new, request, caller, state)
             # A request that changes nothing still uses up its key.
@@ -608,10 +606,11 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                 languages=languages,
             )
             if accounts:
-                await self._access.opener.count(state)
+                await self._access.opener.count(state, [(name, account.bank) for account in accounts])
             return new, link, use
 
         user, link, use = await self._query(change)
+        await self._wait_for_openings(accounts)
         if request.end_sessions and not use.is_superseded(user):
             self._audit.record(caller, "end_sessions", about_user=name, actor=why[0], reason=why[1])
             await self._access.sessions.end_sessions(name)
@@ -632,6 +631,10 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
 
     def _set_status(self, user: User, request: pb.ChangeUserRequest, caller: Caller) -> User:
         """Return the user enabled or disabled. Without a required approval, an operator can only lock the user."""
+        if user.is_unenrolled and not (request.is_disabled or user.is_disabled):
+            raise RegistryError(
+                f"{user.name} was removed by {user.enrolled_by}, and only that bank can reinstate the user"
+            )
         if request.is_disabled and caller.principal and self._registry.second_approver and not caller.approver:
             return rules.lock(user, clock.now_us())
         return rules.set_disabled(user, request.is_disabled)
@@ -849,6 +852,10 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             codec.add_mail_state(message, user, mails[user.name], self._registry)
             if until_us := payout_destinations.held_until_us(destinations.get(user.name), user, clock.now_us()):
                 message.payouts_held_until.FromMicroseconds(until_us)
+            if user.name in pending:
+                refusals = await openings.load_refusals(user, state)
+                for account in message.accounts:
+                    account.refusal = refusals.get(account.bank, "")
             message.owed_minor = claims.sum_owed(payouts[user.name])
             if task := await describe_task(user, self._registry.banks, state):
                 message.task.CopyFrom(task)

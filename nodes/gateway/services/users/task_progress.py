@@ -1,13 +1,16 @@
 """Tells from the gateway's records how far a task (`nodes.gateway.services.users.tasks`) has come."""
 
+import asyncio
 from collections.abc import Collection, Mapping
 from functools import partial
 
+from interbank.deadlines import deadlines
 from interbank.money import format_money
 from interbank.v1 import admin_pb2 as pb
 from interbank.v1 import payment_pb2
 from interbank.v1.bank_pb2 import GetBalancesResponse
 from interbank.v1.proposal_pb2 import STEP_STATE_DECLINED, STEP_STATE_DONE, STEP_STATE_LEFT, ProposalStep
+from nodes.common.waiting import Deadline
 from nodes.core.models import Decision, Kind, Reason
 from nodes.core.roles import Role
 from nodes.core.users.registry import Fingerprint, Task, User
@@ -22,6 +25,7 @@ from nodes.presentation.declines import explain_decline
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, NotFound, Unavailable
 from nodes.storage.interface import GatewayStore
 
+_POLL_INTERVAL_S = 0.05
 _LINK = "Create an activation link"
 _START_AGAIN = "open the user's page, and start again"
 
@@ -84,12 +88,40 @@ async def check_balances(request: pb.OffboardUserRequest, engine: PaymentEngine)
     banks = [account.bank for account in user.accounts if engine.banks.is_allowed(account.bank)]
     check_field("balances", amounts.keys() <= {*banks}, f"must be at the banks of {user.name}")
     row_ids = {bank: withdrawal_row_id(use.fingerprint, f"{user.name}@{bank}") for bank in banks}
+    # The balances come first, because a withdrawal that is still in flight changes both.
+    responses = {bank: await read_final_balances(engine, user, bank) for bank in banks}
     outcomes = await engine.query(lambda state: load_withdrawals(state.store, row_ids.values()))
     for bank, row_id in row_ids.items():
-        if not (row_id in outcomes and outcomes[row_id].is_committed):
-            response = await read_balances(engine, user.name, bank)
-            if obstacle := find_obstacle(response, f"{user.name}@{bank}", amounts.get(bank)):
-                raise FailedPrecondition(obstacle)
+        is_withdrawn = row_id in outcomes and outcomes[row_id].is_committed
+        if not is_withdrawn and (
+            obstacle := find_obstacle(responses[bank], f"{user.name}@{bank}", amounts.get(bank))
+        ):
+            raise FailedPrecondition(obstacle)
+
+
+def is_leaving(user: User) -> bool:
+    """Return whether a user's departure has begun, and has not ended."""
+    return bool(user.fingerprint and user.fingerprint.task is Task.OFFBOARD and user.fingerprint.is_partial)
+
+
+async def read_final_balances(engine: PaymentEngine, user: User, bank: str) -> GetBalancesResponse:
+    """Return a leaver's balance, once the steps of an interrupted departure have ended. Raises `Unavailable`.
+
+    A withdrawal outlives the call that has ordered it, and would look like a payment that keeps her from leaving.
+    """
+    deadline = Deadline(deadlines.attempt_s)
+    while True:
+        in_flight = engine.coordinator.in_flight.values() if is_leaving(user) else ()
+        is_ordered = any(pending.prepare.transaction.payer == user.name for pending in in_flight)
+        response = await read_balances(engine, user.name, bank)
+        is_held = is_leaving(user) and any(balance.held_minor for balance in response.balances)
+        if not (is_ordered or is_held):
+            return response
+        if deadline.has_expired():
+            raise Unavailable(
+                f"{bank} has not completed a transaction of {user.name}", retry_after_s=RETRY_AFTER_S
+            )
+        await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 async def read_balances(engine: PaymentEngine, name: str, bank: str) -> GetBalancesResponse:

@@ -306,7 +306,7 @@ async def test_only_an_apply_that_says_so_turns_the_setting_off_which_cancels_th
 
 # -- what the approver reads ----------------------------------------------------
 
-WITHOUT_EFFECT = {"actor", "operator_password", "idempotency_key", "is_pending", "line"}
+WITHOUT_EFFECT = {"actor", "operator_password", "idempotency_key", "is_pending", "refusal", "line"}
 """The gateway replaces the actor, drops the password, and only compares the key. It ignores the rest."""
 
 

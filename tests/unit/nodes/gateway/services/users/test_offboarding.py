@@ -1,14 +1,17 @@
 """A leaver's money becomes one owed payout, and her personal data lasts only as long as that payout needs it."""
 
+import asyncio
 from datetime import UTC, datetime
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
-from interbank.v1 import admin_pb2
+from interbank.v1 import admin_pb2, bank_pb2
 from interbank.v1 import proposal_pb2 as pb
 from nodes.bank.batch import open_accounts
 from nodes.common.clock import clock
+from nodes.common.tasks import cancel_all
 from nodes.core.closed_loop.batches import Row
 from nodes.core.closed_loop.payout_plans import PLAN_LIFETIME_US
 from nodes.core.closed_loop.payout_retention import RETENTION_US
@@ -23,7 +26,8 @@ from nodes.core.closed_loop.payouts import (
     payout_id_of,
     state_of,
 )
-from nodes.core.models import Kind
+from nodes.core.ledger import AccountStatus
+from nodes.core.models import Kind, Reason, Vote, VoteKind
 from nodes.core.users.registry import RegistryChange, lock
 from nodes.gateway.registry.idempotency import check_key
 from nodes.gateway.services.bulk_funding.funder import Funder
@@ -35,9 +39,12 @@ from nodes.rpc.context import set_caller
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Unavailable
 from nodes.storage.gateway_tables import delete_payouts, save_payouts
 from nodes.storage.registry_change import store_registry_change
+from nodes.wire.codec import votes_to_proto
 from tests.support.gateway.desk import AS_DAVE
 from tests.support.gateway.desk import desk as desk
+from tests.support.gateway.engine import settle
 from tests.support.gateway.funding import OPENING_MINOR, ReportingBank
+from tests.support.timing import until
 
 IBAN = "DE89370400440532013000"
 BALANCES = [{"bank": "HDFC", "amount_minor": OPENING_MINOR}]
@@ -212,6 +219,80 @@ async def test_an_interrupted_list_is_finished_without_a_second_withdrawal(desk,
         await desk.call(desk.dave, "OffboardUsers", **BOTH)
     assert not (await desk.call(desk.dave, "OffboardUsers", **BOTH)).left_out
     assert (await states(desk), await states(desk, "amy"), len(await withdrawals(desk))) == (OWED, OWED, 2)
+
+
+async def repeat_as_the_command_does(desk):
+    rows = (await desk.call(desk.dave, "PreviewOffboarding", leavers=BOTH["leavers"])).rows
+    assert not [row.obstacle for row in rows if row.obstacle and not row.has_left]
+    if leavers := [row.leaver for row in rows if not row.has_left]:
+        again = await desk.call(desk.dave, "OffboardUsers", leavers=leavers, **WHY | {"idempotency_key": "again"})
+        assert not again.left_out
+
+
+async def repeat_the_request(desk):
+    assert not (await desk.call(desk.dave, "OffboardUsers", **BOTH)).left_out
+
+
+async def assert_both_have_left(desk, bank):
+    rows = (await desk.call(desk.dave, "PreviewOffboarding", leavers=BOTH["leavers"])).rows
+    assert [(row.has_left, bank.account(row.leaver.name).status) for row in rows] == [
+        (True, AccountStatus.CLOSED)
+    ] * 2
+    owed = {name: user.owed_minor for name, user in (await desk.gateway.users(only_owed=True)).items()}
+    assert (owed, await personal_data(desk)) == ({"amy": OPENING_MINOR, "bob": OPENING_MINOR}, EVERYTHING)
+
+
+@pytest.mark.parametrize("step", ["_withdraw", "_close", "_finish"])
+async def test_a_new_list_finishes_an_interrupted_one(desk, bank, monkeypatch, step):
+    crash_once(monkeypatch, Offboarder, step)
+    with pytest.raises(ConnectionAbortedError):
+        await desk.call(desk.dave, "OffboardUsers", **BOTH)
+    await repeat_as_the_command_does(desk)
+    await assert_both_have_left(desk, bank)
+
+
+@pytest.mark.parametrize("repeat", [repeat_as_the_command_does, repeat_the_request])
+async def test_a_repeat_waits_for_the_withdrawals_that_the_interruption_has_left_in_flight(desk, bank, repeat):
+    bank.is_silent, engine = True, desk.gateway.engine
+    first = asyncio.create_task(desk.call(desk.dave, "OffboardUsers", **BOTH))
+    await until(lambda: len(engine.coordinator.in_flight) == 2)
+    await cancel_all(first)
+    bank.reported = {"held_minor": OPENING_MINOR}
+    second = asyncio.create_task(repeat(desk))
+    for _ in range(50):
+        await settle(engine)
+    bank.reported = {}
+    bank.respond()
+    await second
+    await assert_both_have_left(desk, bank)
+
+
+@pytest.mark.parametrize("kind", [Kind.WITHDRAWAL, Kind.CLOSE])
+async def test_a_step_that_an_outage_has_declined_interrupts_the_list_and_leaves_nobody_out(
+    desk, bank, monkeypatch, kind
+):
+    def abort(batch):
+        if any(prepare.transaction.kind is kind for prepare in batch.prepares):
+            keys = [prepare.transaction.key for prepare in batch.prepares]
+            votes = [Vote(*key, engine.epoch, VoteKind.NO, Reason.ABORTED_BY_BANK) for key in keys]
+            engine.bank_responded("HDFC", bank_pb2.TransactResponse(votes=votes_to_proto(votes)))
+            batch = SimpleNamespace(prepares=[], decisions=batch.decisions, barrier=None)
+        send(batch)
+
+    engine, send = desk.gateway.engine, bank.send
+    with monkeypatch.context() as patch:
+        patch.setattr(bank, "send", abort)
+        with pytest.raises(Unavailable):
+            await desk.call(desk.dave, "OffboardUsers", **BOTH)
+    await repeat_the_request(desk)
+    await assert_both_have_left(desk, bank)
+
+
+async def test_a_leaver_who_has_been_paid_since_has_still_left(desk):
+    await desk.call(desk.dave, "OffboardUsers", **BOTH)
+    await desk.call(desk.dave, "ChangeUser", name="bob", paid_minor=OPENING_MINOR, **AS_DAVE)
+    rows = (await desk.call(desk.dave, "PreviewOffboarding", leavers=BOTH["leavers"])).rows
+    assert [row.has_left for row in rows] == [True, True]
 
 
 async def test_a_finished_list_needs_no_approver_and_its_key_serves_no_other_amount(desk):
