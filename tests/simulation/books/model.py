@@ -105,12 +105,17 @@ class Movement(NamedTuple):
 
 @dataclass
 class Row:
-    """An entry that the cluster has recorded. ``disposition`` is set if staff have dismissed it."""
+    """An entry that the cluster has recorded. ``answers`` has each dismissal's time and disposition."""
 
     entry: Entry
     is_counted: bool
-    disposition: str = ""
+    answers: list[tuple[int, str]] = field(default_factory=list)
     is_dismissed_after_recall: bool = False
+
+    @property
+    def disposition(self) -> str:
+        """Why staff have dismissed a credit, or an empty string."""
+        return self.answers[-1][1] if self.answers else ""
 
 
 def total(keys: Counter[Key]) -> int:
@@ -188,6 +193,23 @@ class Records:
             return None if may_repeat or is_partial or straddles_start else True
         return None if is_old and self.balance_minor == before_minor else False
 
+    def keep_timely(self, latest: "Records", credited_ids: set[str], moment_us: int) -> bool:
+        """Add what survives of ``latest`` in a step back. Return whether it shows that the account had started."""
+        answers = {key: [it for it in row.answers if it[0] < moment_us] for key, row in latest.rows.items()}
+        answered = [row for key, row in latest.rows.items() if answers[key]]
+        paired = {row.entry.recalls for row in answered if row.entry.recalls}
+        paired |= {row.entry.key for row in answered if row.is_dismissed_after_recall}
+        is_started = False
+        for key, row in latest.rows.items():
+            is_timely = key in credited_ids or answers[key] or paired & {row.entry.key, row.entry.recalls}
+            is_repaid = any(answer in ("SENT_BACK", "DEPOSITED_BY_HAND") for _, answer in row.answers)
+            if is_timely or (is_repaid and row.entry.key.reference):
+                kept = self.rows.setdefault(key, Row(row.entry, is_counted=False))
+                kept.answers = answers[key]
+                kept.is_dismissed_after_recall = row.is_dismissed_after_recall and bool(answers[key])
+            is_started |= bool(is_timely) and row.is_counted
+        return is_started
+
     def correct(self, file: File, real: Sequence[Entry], known_day: date) -> int:
         """After `add`, let a correction stand in for the ``real`` entries that are missing. Return its amount.
 
@@ -245,10 +267,18 @@ class Model:
             lines["CASH_IN_OFFICE"] -= records.earlier_cash_minor
         credited = self.credited_ids(last_sequence)
         recall_days = {row.entry.recalls: row.entry.key.day for row in records.rows.values()}
-        sent = self._add_payouts(lines, [row.entry for row in booked.values()], window) if bank == BANK else set()
+        earlier = {
+            entry_id: row
+            for entry_id, row in records.rows.items()
+            if first_day and row.entry.key.day < first_day and not row.is_counted and row.entry.order.payouts
+        }
+        entries = [row.entry for row in (booked | earlier).values()]
+        sent = self._add_payouts(lines, entries, window) if bank == BANK else set()
+        booked |= {key: row for key, row in earlier.items() if sent.intersection(row.entry.order.payouts)}
         for entry_id, row in booked.items():
             amount_minor = row.entry.key.amount_minor
-            lines["REAL_ACCOUNT"] += amount_minor
+            lines["REAL_ACCOUNT"] += amount_minor * row.is_counted
+            lines["STARTING_SURPLUS"] -= amount_minor * (not row.is_counted)  # The opening balance contains it.
             if sent.intersection(row.entry.order.payouts):
                 payouts_minor = sum(payout.amount_minor for payout in row.entry.order.payouts)
                 lines["PAYOUTS"] += payouts_minor if amount_minor > 0 else -payouts_minor

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from interbank.v1 import bank_statement_pb2 as pb
-from nodes.rpc.errors import RpcError
+from nodes.rpc.errors import FailedPrecondition, RpcError
 from tests.simulation.books import checks
 from tests.simulation.books.cluster import Cluster, Killed
 from tests.simulation.books.history import FIRST_DAY, IBANS, WHY, History
@@ -375,7 +375,7 @@ class Play(History):
         if not row.disposition:
             recalled = {other.entry.recalls for other in self._model.records.rows.values()}
             row.is_dismissed_after_recall = row.entry.key in recalled
-        row.disposition = disposition
+        row.answers.append((self._cluster.now_us, disposition))
         self._note("dismissal", row)
         self._cluster.call(
             "ResolveTransfer", id=entry_id, disposition=f"TRANSFER_DISPOSITION_{disposition}", **WHY
@@ -391,7 +391,13 @@ class Play(History):
             odd_minor = (3 - self._model.balances_minor()[account]) % 10
             self._change("DEPOSIT", account, 10 * random.randrange(10, 900) + odd_minor)
             cluster.request_payout(account.partition("@")[0], iban)
-        run = cluster.call("PlanPayoutRun", bank=BANK, actor="eve").run
+        is_stopped = self._clear_evidence()
+        try:
+            run = cluster.call("PlanPayoutRun", bank=BANK, actor="eve").run
+        except FailedPrecondition as refusal:
+            self._note("stopped run", refusal)
+            assert is_stopped, "nothing speaks against this run"
+            return
         cluster.commits_left = random.choice((None, random.randrange(8)))
         try:
             cluster.start_run(run.id)
@@ -405,6 +411,21 @@ class Play(History):
         payouts = [Payout(it.id, it.end_to_end_id, it.iban, it.amount_minor) for it in listed]
         self._rejected += self._bank.execute(self._today, payouts, run.message_id)
         self._back_up()
+
+    def _clear_evidence(self) -> bool:
+        """Accept the recalls and the diverted payouts as losses. Return whether anything else may stop a run."""
+        for entry in self._cluster.call("GetPayoutEvidence", bank=BANK).entries:
+            row = self._model.records.rows[entry.id]
+            if row.entry.kind == "recall":
+                self._cluster.call("ResolveTransfer", id=entry.id, **WHY)
+            elif row.entry.kind == "diverted payout":
+                loss_minor = entry.entry.amount_minor
+                self._cluster.call("ResolveDebits", entry_ids=[entry.id], loss_minor=loss_minor, **WHY)
+            else:
+                continue
+            row.answers.append((self._cluster.now_us, ""))
+        evidence = self._cluster.call("GetPayoutEvidence", bank=BANK)
+        return bool(evidence.entries) or evidence.HasField("recovery")
 
     def _check_payout_movements(self) -> None:
         """Take the transactions since the last check that the test has not ordered for those of payouts."""
@@ -423,10 +444,11 @@ class Play(History):
         unpaid = [*self._rejected, *(entry.order.payouts[0] for entry in entries)]
         if unpaid := [payout for payout in unpaid if payout not in self._model.resolved]:
             payout, how = self._random.choice(unpaid), self._random.choice(("put back", "cash", "transfer"))
-            self._note(f"{'rejected' if payout in self._rejected else 'returned'} payout resolved", (payout, how))
             resolution = f"PAYOUT_RESOLUTION_{'PUT_BACK' if how == 'put back' else 'PAID_BY_HAND'}"
             fields = {"payout_ids": [payout.id], "resolution": resolution, "is_cash": how == "cash"}
+            self._clear_evidence()
             self._cluster.call("ResolvePayouts", **fields, **WHY)
+            self._note(f"{'rejected' if payout in self._rejected else 'returned'} payout resolved", (payout, how))
             self._model.resolved[payout] = how, self._open_window()
             self._check_payout_movements()
             self._back_up()
@@ -446,16 +468,15 @@ class Play(History):
         self._shipped = deepcopy(self._model)
 
     def _go_back(self) -> None:
-        """Return to the backup's records. Those of the surviving deposits stay, but no longer count."""
+        """Return to the backup's records. Those of earlier deposits and dismissals stay, but no longer count."""
         self._change("DEPOSIT", MEMBERS[0], 99_900)  # This is what the thief has done.
-        self._cluster.go_back(max(self._random.choices(self._moments_us, k=2)))
+        self._cluster.go_back(moment_us := max(self._random.choices(self._moments_us, k=2)))
         model, records = self._model, self._backed_up.records
-        for movement in checks.read_movements(self._cluster):
-            if (entry_id := model.credits.get(movement.id, ("",))[0]) in model.records.rows:
-                records.rows.setdefault(entry_id, Row(model.records.rows[entry_id].entry, is_counted=False))
+        model.movements = checks.read_movements(self._cluster)
+        is_started = records.keep_timely(model.records, model.credited_ids(), moment_us)
         if not all(row.is_counted for row in records.rows.values()):
             self._note("step back that keeps a credit")
-        if records.rows and not records.end:  # The deposits show that the account had been started.
+        if is_started and not records.end:
             records.first_day, records.opening_minor = model.records.first_day, model.records.opening_minor
             records.first_position = model.records.first_position
             records.end = Cut(records.first_day - DAY, records.first_position)
