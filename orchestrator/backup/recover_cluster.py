@@ -41,7 +41,7 @@ from orchestrator.backup.keys import Keys, find_keys, find_lost_revocations
 from orchestrator.backup.moving import find_former_files, retire_file
 from orchestrator.backup.outbox import forget_dropped, recover_outbox
 from orchestrator.backup.salvage import Salvage
-from orchestrator.config.paths import APPLIED_SETTINGS, ClusterFolder
+from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_users
 from orchestrator.output.errors import sigterm_as_ctrl_c
@@ -101,7 +101,6 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
             if result.recovered and config.offsite:
                 note_recovery(folder)
             result.notes = filled.notes
-            (folder.state / APPLIED_SETTINGS).unlink(missing_ok=True)
             folder.restoring.unlink(missing_ok=True)
     return result
 

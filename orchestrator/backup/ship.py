@@ -56,6 +56,7 @@ from orchestrator.backup.restic import (
     find_newest,
 )
 from orchestrator.backup.thinning import select_expired
+from orchestrator.config.applied_settings import copy_settings_to_logs
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.pki.hmac_keys import read_hmac_key, require_backup_key
@@ -103,6 +104,8 @@ def ship(
         shipment = _Shipment(config)
         shipment.open(init=init, take_over=take_over)
         members = [member.name for member in config.members_of(GATEWAY)]
+        with suppress(OSError):  # The shipment reports a log whose disk fails.
+            copy_settings_to_logs(config)
         end = _read_log_end(config.folder, logs, members)  # The snapshot is made later, so it reaches as far.
         try:
             # The backups go first, because the log may no longer reach back to those that were shipped before.

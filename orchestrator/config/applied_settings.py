@@ -31,15 +31,27 @@ class AppliedSettings(Struct, frozen=True):
 
 
 def record_settings(config: ClusterConfig, key: bytes) -> None:
-    """Write the copy into each commit log on this host. Raises OSError."""
+    """Write the copy into state/, and into each commit log on this host. Raises OSError."""
     folder = config.folder
     users = config.users.read_bytes() if folder.relative(config.users) and config.users.exists() else None
     document = msgpack.encode(AppliedSettings(clock.wall_us(), __version__, folder.config.read_bytes(), users))
-    content = _authenticate(key, document) + document
+    atomic_write(folder.state / APPLIED_SETTINGS, _authenticate(key, document) + document)
+    copy_settings_to_logs(config)
+
+
+def copy_settings_to_logs(config: ClusterConfig) -> None:
+    """Bring each commit log's copy up to date, which it is not if its disk was away. Raises OSError."""
+    if not (original := config.folder.state / APPLIED_SETTINGS).exists():
+        return
+    content = original.read_bytes()
     for log in config.commit_logs():
-        # Only the gateway creates the directory, because it knows whether the log's disk is mounted.
-        if within_timeout(log.folder, log.folder.is_dir):
-            within_timeout(log.folder, partial(atomic_write, log.folder / APPLIED_SETTINGS, content, mode=None))
+        within_timeout(log.folder, partial(_update, log.folder / APPLIED_SETTINGS, content))
+
+
+def _update(path: Path, content: bytes) -> None:
+    # Only the gateway creates the directory, because it knows whether the log's disk is mounted.
+    if path.parent.is_dir() and not (path.exists() and path.read_bytes() == content):
+        atomic_write(path, content, mode=None)
 
 
 def read_settings(path: Path, key: bytes) -> AppliedSettings:

@@ -158,6 +158,10 @@ def test_the_saved_keys_bring_back_every_payment_up_to_the_last_shipment(site, t
     assert status["nodes"][0]["shipment_age_s"] is not None
     assert "shipment" in status["summary"]
 
+    path = site.config.folder.config
+    path.write_text(applied := path.read_text().replace("  HDFC:\n", "  HDFC:\n    net_debit_cap: 900\n"))
+    site.run("apply", "--add-only")
+
     shutil.copytree(site.folder / "certs", tmp_path / "certs")
     with site.client("alice") as alice:
         key = alice.create_api_key("till", "read", password="alice123")
@@ -175,6 +179,7 @@ def test_the_saved_keys_bring_back_every_payment_up_to_the_last_shipment(site, t
     assert not [*site.folder.iterdir()]
     (tmp_path / "disk").unlink()
     site.run(*recover)
+    assert path.read_text() == applied
     assert not [*site.folder.glob("backups/**/*.key")]
     site.start()
     assert shipped <= site.committed()

@@ -103,6 +103,7 @@ def test_the_settings_travel_through_the_repository_to_the_plan_and_to_the_recov
     send(folder, 1)
     (folder.root / "moved").symlink_to("commit-log")
     apply(folder, LIMIT + "gateway: {commit_log: moved}\n")
+    (folder.root / "commit-log/gateway/settings").unlink()  # as if the log's disk had been away
     send(folder, 2)
     assert (
         preview(new, find_keys(new, keys), None).config.default_limits == load_config(folder.config).default_limits
