@@ -815,8 +815,8 @@ class ListUnmatchedTransfersResponse(google.protobuf.message.Message):
 
     @property
     def recalled(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
-        """If the request's `id` is that of a reversal, the credit that it takes back. If that credit is not known, up to
-        ten earlier credits of the same amount whose money is in a member's account, the likeliest first.
+        """If the request's `id` is that of a reversal, the credit that it takes back. Unless that credit is known to be
+        deposited, up to ten earlier credits of the same amount follow whose money is in a wallet, the likeliest first.
         """
 
     def __init__(

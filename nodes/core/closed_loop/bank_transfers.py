@@ -380,9 +380,10 @@ def derive_legacy_records(
 def find_reversed(transfers: Iterable[BankTransfer], new_ids: Collection[str]) -> dict[str, str]:
     """Pair the debits that are reversals with the credits that they seem to take back. Returns the new pairs' IDs.
 
-    An equal bank reference decides. Otherwise, a credit that staff have sent back is chosen, or else one that is
-    not deposited, so that no more money is credited than the real account has kept. Among those, a credit that is
-    already waiting for staff comes before one of the ``new_ids``, which may be the member's next transfer.
+    A possible duplicate comes last, because its money may not exist. Among the others, an equal bank reference
+    decides. Otherwise, a credit that staff have sent back is chosen, or else one that is not deposited, so that no
+    more money is credited than the real account has kept. Among those, a credit that is already waiting for staff
+    comes before one of the ``new_ids``, which may be the member's next transfer.
     """
     by_amount, pairs = defaultdict[int, list[BankTransfer]](list), dict[str, str]()
     for transfer in transfers:
@@ -406,10 +407,25 @@ def find_reversed(transfers: Iterable[BankTransfer], new_ids: Collection[str]) -
                     is_waiting = credit.is_open and credit.id not in new_ids
                     is_sent_back |= credit.is_dismissed and not credit.disposition  # Release 3.1 did not ask why.
                     rank = _share_bank_reference(credit, reversal), is_sent_back, is_waiting, credit.is_open
-                    ranked.append((*rank, credit.booking_date, credit.id))
+                    ranked.append((not credit.is_possible_duplicate, *rank, credit.booking_date, credit.id))
             if ranked:
                 pairs[reversal.id] = unpaired.pop(max(ranked)[-1]).id
     return pairs
+
+
+def may_be_phantom(credit: BankTransfer, others: Iterable[BankTransfer], *, is_corrected: bool) -> bool:
+    """Return whether a credit may only repeat another, whose money is in a wallet.
+
+    ``is_corrected`` says that the account has an open correction, so that its balance vouches for no entry.
+    """
+    if credit.is_possible_duplicate:
+        return True
+    return is_corrected and any(
+        (other.amount_minor, other.is_reversed) == (credit.amount_minor, False)
+        and (other.credited_sequence or other.disposition is Disposition.DEPOSITED_BY_HAND)
+        and (other.reference == credit.reference or not (other.reference and credit.reference))
+        for other in others
+    )
 
 
 def _with_folded_names(transfer: BankTransfer) -> BankTransfer:

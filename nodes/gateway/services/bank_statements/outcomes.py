@@ -27,6 +27,7 @@ from nodes.core.closed_loop.bank_transfers import (
     derive_legacy_records,
     doubt_equals,
     find_reversed,
+    may_be_phantom,
     may_retry,
     state_of,
 )
@@ -186,7 +187,8 @@ async def assess(
     undeposited = [it for it in uploaded if state_of(it, outcomes.get(it.row_id)) is not State.CREDITED]
     marks = await find_marks(engine, statement.bank, undeposited, entries)
     transfers |= {transfer.id: transfer for transfer in marks.transfers}
-    paired = await _pair_reversals(engine, transfers, entries, stored.keys(), outcomes)
+    is_corrected = any(not correction.is_filled for correction in (*recorded.corrections, *plan.corrections))
+    paired = await _pair_reversals(engine, transfers, entries, stored.keys(), outcomes, is_corrected=is_corrected)
     transfers |= paired
 
     items = []
@@ -259,6 +261,8 @@ async def _pair_reversals(
     entries: Mapping[str, StatementEntry],
     stored_ids: Collection[str],
     outcomes: Mapping[str, Decision],
+    *,
+    is_corrected: bool,
 ) -> dict[str, BankTransfer]:
     """Return the new records of the reversals and of their credits. ``entries`` are the upload's."""
 
@@ -278,6 +282,10 @@ async def _pair_reversals(
         return {}
     pairs, paired = await asyncio.get_running_loop().run_in_executor(_COMPARER, pair), dict[str, BankTransfer]()
     deposits = await read_outcomes(engine, [transfers[credit_id] for credit_id in pairs.values()])
+    by_amount = defaultdict[int, list[BankTransfer]](list)
+    for transfer in transfers.values():
+        if not transfer.is_open:
+            by_amount[transfer.amount_minor].append(transfer)
     for reversal_id, credit_id in pairs.items():
         reversal = replace(transfers[reversal_id], is_reversed=True, credit_id=credit_id)
         reversal_date = "" if transfers[credit_id].is_dismissed else reversal.booking_date
@@ -287,6 +295,7 @@ async def _pair_reversals(
         is_harmless = state not in (State.CREDITED, State.MATCHED, State.DISMISSED)
         # Without a reference, only the amount says that a reversal is the money that staff sent back.
         is_harmless |= credit.disposition is Disposition.SENT_BACK and bool(reversal.reference)
+        is_harmless &= not may_be_phantom(credit, by_amount[credit.amount_minor], is_corrected=is_corrected)
         credit = credit.close(deposits[credit.row_id]) if state is State.CREDITED else credit
         paired |= {credit_id: credit, reversal_id: reversal.close() if is_harmless else reversal}
     return paired
@@ -467,17 +476,18 @@ async def find_items(engine: PaymentEngine, transfer_ids: Iterable[str]) -> dict
 
 
 async def find_recalled(engine: PaymentEngine, reversal: BankTransfer) -> list[Item]:
-    """Return the credit that a debit takes back or, if that is not known, the deposited credits that it may.
+    """Return the credit that a debit takes back and, unless that was deposited, the deposited ones that it may.
 
     A credited transfer keeps no name, so only the amount may connect a reversal with one that staff assigned.
     """
 
     async def read(state: ReadState) -> list[Item]:
         reader = state.store.tables.bank_transfers
-        if reversal.credit_id:
-            return await _load_items(state, await reader.load_many([reversal.credit_id]))
+        paired = await _load_items(state, await reader.load_many([reversal.credit_id]))
+        if paired and (paired[0].state is State.CREDITED or not reversal.is_open):
+            return paired
         first_date = add_days(reversal.booking_date, -_RECALL_DAYS)
-        return await _load_items(state, await reader.read_recallable(reversal, first_date, _RECALLED_MAX))
+        return paired + await _load_items(state, await reader.read_recallable(reversal, first_date, _RECALLED_MAX))
 
     is_recall = reversal.is_reversal and not (reversal.is_credit or reversal.is_foreign)
     return await engine.read(read) if is_recall else []

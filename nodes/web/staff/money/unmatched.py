@@ -101,7 +101,7 @@ async def _choose(console: Console, session: Session, choice: _Choice) -> _Chose
     return chosen
 
 
-@router.get("/several")
+@router.get("/several", dependencies=[requires_role_for("BankStatementService/ListUnmatchedTransfers")])
 async def show_several(
     request: Request, console: CurrentConsole, session: CurrentSession, choice: Annotated[_Choice, Query()]
 ) -> Response:

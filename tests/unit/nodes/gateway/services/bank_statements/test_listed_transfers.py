@@ -194,6 +194,24 @@ async def test_a_reversal_is_listed_once_staff_say_that_its_credit_was_deposited
     assert not await office.unmatched()
 
 
+@pytest.mark.parametrize("is_sent_back", [False, True])
+@pytest.mark.parametrize("text", [ALICE["text"], "lunch"])
+async def test_a_recall_is_not_taken_for_that_of_a_moved_entry_which_nobody_received(office, text, is_sent_back):
+    await office.upload(transfer(day=1, text=text))
+    for found in await office.unmatched():
+        await office.resolve(found, "alice@HDFC")
+    moved, correction = transfer(day=4, text=text), {"difference_minor": -20, "reason": "why"}
+    await office.call("ImportStatement", await office.request_for(statement_of(moved), correction=correction))
+    if is_sent_back:
+        await office.resolve((await office.unmatched())[0], disposition=Disposition.SENT_BACK)
+    await office.call(
+        "ImportStatement", await office.request_for(statement_of(recall_of(moved), opening_minor=20))
+    )
+    [reversal] = [found for found in await office.unmatched() if found.state == State.REVERSAL]
+    deposits = [found for found in (await show(office, reversal)).recalled if found.transaction_id]
+    assert [found.entry.account for found in deposits] == ["alice@HDFC"]
+
+
 # -- debits' texts --------------------------------------------------------------
 
 
