@@ -247,7 +247,8 @@ async def _without_lost_marks(store: GatewayStore, payout: Payout) -> Payout:
             (entry := await store.tables.bank_transfers.load(entry_id)) and entry.payout_state
         )
 
-    if await is_lost(payout.sent_entry_id):
+    # A part of a debit has a date without an entry, and only staff have said that the bank has sent it.
+    if not (payout.run_id or payout.sent_entry_id) or await is_lost(payout.sent_entry_id):
         payout = replace(payout, sent_date="", sent_entry_id="")
     if await is_lost(payout.return_entry_id):
         payout = replace(payout, returned_date="", return_entry_id="")

@@ -6,7 +6,7 @@
     no run has followed a recovery that lost records         start a run without the statements up to the recovery,
                                                              and without confirming that no order waits
     a debit may have paid a payout                           put that payout back
-    a reversal may have recalled a payout's money            put it back after a return, or pay it by hand
+    a reversal may have recalled a payout's money            put it back after a return, or pay it out by hand
 
 A run that has been started can always be finished or abandoned, because only its file moves real money.
 """
@@ -74,11 +74,10 @@ def may_have_paid(debit: BankTransfer, payout: Payout, known_ids: Container[str]
         return debit.payout_reference == payout.run_id and debit.payout_state == State.PAYOUT_PAID_TWICE
     if debit.booking_date < first_day_of_payment(payout):
         return False
-    if debit.payout_reference and debit.is_open:  # The payout may be one part of a lost run.
+    may_lack_records = payout.is_in_doubt or recovered_at_us > payout.created_at_us
+    if debit.payout_reference and (debit.is_open or may_lack_records):  # It may be one part of a lost run.
         return debit.amount_minor >= payout.amount_minor
-    may_be_paid_by_hand = (
-        bool(payout.returned_date) or payout.is_in_doubt or recovered_at_us > payout.created_at_us
-    )
+    may_be_paid_by_hand = may_lack_records or bool(payout.returned_date)
     return may_be_paid_by_hand and debit.amount_minor == payout.amount_minor
 
 

@@ -26,6 +26,7 @@ from nodes.gateway.services.accounts.reversals import (
 from nodes.gateway.services.bulk_funding.funder import find_made_by_hand, refuse_made_by_hand
 from nodes.gateway.services.cash.floats import find_committed
 from nodes.gateway.services.payments.operator_orders import judge_order, name_account, parse_change
+from nodes.gateway.services.payouts.evidence import check_cash_payout
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
 from nodes.gateway.services.proposals.premises import Premises
 from nodes.gateway.services.users.actions import describe_names
@@ -65,6 +66,7 @@ async def _is_change_decided(request: pb.ChangeAccountRequest, scope: Scope) -> 
 
 async def _describe_change(request: pb.ChangeAccountRequest, scope: Scope) -> Description:
     change = parse_change(request)
+    await scope.engine.query(partial(check_cash_payout, change))
     is_credit = change.kind in FROM_BANK
     account = f"{change.payee}@{change.payee_bank}" if is_credit else f"{change.payer}@{change.payer_bank}"
     amount = format_money(change.amount_minor, change.currency)

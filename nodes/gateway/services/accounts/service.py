@@ -24,6 +24,7 @@ from nodes.gateway.services.payments.lookup import find_original, parse_id
 from nodes.gateway.services.payments.operator_orders import parse_change, parse_order
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
 from nodes.gateway.services.payments.views import encode_payments
+from nodes.gateway.services.payouts.evidence import check_cash_payout
 from nodes.gateway.services.proposals.action import runs
 from nodes.gateway.services.users.claims import record_claims
 from nodes.gateway.services.users.offboarding import erase_people
@@ -45,7 +46,10 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
     async def ChangeAccount(self, request: pb.ChangeAccountRequest, context: Context) -> pb.ChangeAccountResponse:
         """Deposit into an account, withdraw from it, or change its status."""
         request.actor = actor_of(current_caller(), request.actor)
-        answer = await self._submitter.order(parse_change(request))
+        change = parse_change(request)
+        if change.is_cash:
+            await self._engine.query(partial(check_cash_payout, change))
+        answer = await self._submitter.order(change)
         if not isinstance(answer, Decided):
             raise rejection_error(replace(answer, field="account") if isinstance(answer, BankUnknown) else answer)
         if answer.decision.is_committed and answer.decision.transaction.kind is Kind.CLOSE:

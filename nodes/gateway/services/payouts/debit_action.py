@@ -12,7 +12,8 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.payouts.debits import check_explanation, read_explanation
 from nodes.gateway.services.payouts.evidence import describe_entry
-from nodes.gateway.services.proposals.action import Action, Description, Premises, Scope, warn
+from nodes.gateway.services.proposals.action import Action, Description, Scope, warn
+from nodes.gateway.services.proposals.premises import Premises
 from nodes.rpc.errors import FailedPrecondition
 
 

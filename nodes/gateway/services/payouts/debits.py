@@ -6,7 +6,7 @@ entries are closed last, so they stop the runs until nothing is left, and an int
 """
 
 from collections.abc import Sequence
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from functools import partial
 from hashlib import sha256
 from typing import NamedTuple
@@ -36,7 +36,7 @@ from nodes.gateway.services.payouts.resolutions import Resolver
 from nodes.gateway.services.payouts.selection import PAYOUTS_MAX, explain_problems
 from nodes.gateway.services.proposals.action import after_first_commit
 from nodes.rpc.context import current_caller
-from nodes.rpc.errors import FailedPrecondition, NotFound
+from nodes.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from nodes.storage.books import PayoutScope
 from nodes.storage.gateway_tables import save_payouts
 from nodes.wire.codec import timestamp_to_proto
@@ -78,7 +78,7 @@ async def list_evidence(engine: PaymentEngine, bank: str) -> pb.GetPayoutEvidenc
 async def _read_candidates(bank: str, first_date: str, state: ReadState) -> list[Payout]:
     """Return the payouts that a debit from ``first_date`` on may have paid, those in doubt first."""
     unsettled = await state.store.tables.payouts.in_states(UNSETTLED)
-    by_hand = await state.store.books.list_paid_by_hand(PayoutScope(bank, "~", 2**62, 2**62))
+    by_hand = await state.store.books.list_paid_by_hand(PayoutScope(bank, date.max.isoformat(), 2**62, 2**62))
     since_us = _start_of(add_days(first_date, -_RECORDED_DAYS))
     payouts = unsettled + [payout for payout in by_hand if payout.resolved_at_us >= since_us]
     payouts = [payout for payout in payouts if payout.bank == bank and rules.may_explain_debit(payout)]
@@ -188,10 +188,16 @@ def _check_amounts(found: Explanation) -> None:
     is_uniform = len({(entry.bank, entry.currency) for entry in found.entries}) == 1
     check_field("entry_ids", is_uniform, "must be entries of one bank, in one currency")
     paid_minor = sum(payout.amount_minor for payout in found.payouts)
-    sums = f"the entries come to {found.money(found.total_minor)}, and the parts to {found.money(paid_minor)}"
-    check_field("withdrawals", paid_minor <= found.total_minor, f"must not exceed the entries: {sums}")
     rest_minor = found.total_minor - paid_minor
-    check_field("loss_minor", found.loss_minor == rest_minor, f"must be {found.money(rest_minor)}, because {sums}")
+    if found.loss_minor != rest_minor:
+        remedy = f"name whom the rest has paid, or state a loss of {found.money(rest_minor)}"
+        if rest_minor <= 0:
+            remedy = "that is too much" if rest_minor else "there is no loss"
+        raise InvalidArgument(
+            f"the entries come to {found.money(found.total_minor)}, and the withdrawals and payouts to"
+            f" {found.money(paid_minor)}: {remedy}",
+            [("loss_minor", "must be the entries less the withdrawals and the payouts")],
+        )
 
 
 def _check_entries(found: Explanation) -> None:

@@ -5,9 +5,10 @@ from typing import NamedTuple
 
 from interbank.money import format_money
 from nodes.core.closed_loop.bank_transfers import BankTransfer, digest
-from nodes.core.closed_loop.batches import shorten
-from nodes.core.closed_loop.payout_evidence import day_of, find_unconfirmed
+from nodes.core.closed_loop.batches import account_of, shorten
+from nodes.core.closed_loop.payout_evidence import day_of, find_unconfirmed, may_recall_top_up
 from nodes.core.closed_loop.real_account import RealAccount
+from nodes.core.models import Kind, Transaction
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.services.proposals.action import Detail, warn
 from nodes.rpc.errors import FailedPrecondition
@@ -51,6 +52,21 @@ async def require_no_open_entries(bank: str, state: ReadState) -> None:
             " resolve these entries first, which Payouts in the console and `cluster payout check` list",
             reason="PAYOUTS_STOPPED",
         )
+
+
+async def check_cash_payout(change: Transaction, state: GatewayState) -> None:
+    """Raise `FailedPrecondition` for a new withdrawal in cash from an account that an open reversal names."""
+    if change.kind is not Kind.WITHDRAWAL or not change.is_cash:
+        return
+    if change.key in state.coordinator.in_flight or await state.store.load_decisions([change.key]):
+        return
+    for entry in await state.store.tables.bank_transfers.read_against_payouts(change.payer_bank, ENTRIES_MAX):
+        if may_recall_top_up(entry) and entry.account == account_of(change):
+            raise FailedPrecondition(
+                f"{describe_entry(entry)} has recalled a top-up of {entry.account}: withdraw that amount without"
+                " paying it out, and dismiss the reversal under Top-ups, before you pay out any cash",
+                reason="PAYOUTS_STOPPED",
+            )
 
 
 async def require_plannable(bank: str, state: GatewayState) -> Review | None:

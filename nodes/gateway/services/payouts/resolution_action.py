@@ -21,7 +21,8 @@ from nodes.gateway.services.payouts.selection import (
     explain_problems,
     select_payouts,
 )
-from nodes.gateway.services.proposals.action import Action, Description, Detail, Premises, Scope, warn
+from nodes.gateway.services.proposals.action import Action, Description, Detail, Scope, warn
+from nodes.gateway.services.proposals.premises import Premises
 from nodes.rpc.errors import FailedPrecondition
 
 _WITHDRAWN_AGAIN = "Money that a recovery has returned to a wallet is withdrawn again."

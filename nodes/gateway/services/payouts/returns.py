@@ -6,6 +6,7 @@ lose the run, or the payment by hand, that has repaid a payout. See `nodes.core.
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import takewhile
 
 from interbank.money import format_money
 from interbank.v1.payout_pb2 import ResolvePayoutsRequest
@@ -33,10 +34,10 @@ class _Debits:
         for debit in debits:
             if debit.payout_reference in known_ids:
                 self._by_reference[debit.payout_reference].append(debit)
-            elif debit.is_open and rules.is_unexplained_payment(debit):
+                continue
+            self._by_amount[debit.amount_minor].append(debit)
+            if rules.is_unexplained_payment(debit):
                 self._of_lost_runs.append(debit)
-            else:
-                self._by_amount[debit.amount_minor].append(debit)
         self._of_lost_runs.sort(key=lambda debit: -debit.amount_minor)
 
     @classmethod
@@ -51,9 +52,10 @@ class _Debits:
         return cls([*named, *unnamed], {*known, *(run.id for run in await tables.payouts.runs())})
 
     def near(self, payout: Payout, amount_minor: int) -> list[BankTransfer]:
-        """Return the debits that name a payout or its run, that have an amount, or that belong to a lost run."""
+        """Return the debits that name a payout or its run, have an amount, or are larger and of a lost run."""
         named = self._by_reference[payout.id] + self._by_reference[payout.run_id]
-        return named + self._by_amount[amount_minor] + self._of_lost_runs[:_VIOLATIONS_MAX]
+        larger = takewhile(lambda debit: debit.amount_minor > amount_minor, self._of_lost_runs)
+        return [*named, *self._by_amount[amount_minor], *larger]
 
 
 async def check_evidence(request: ResolvePayoutsRequest, payouts: Sequence[Payout], state: ReadState) -> list[str]:

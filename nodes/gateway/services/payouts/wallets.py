@@ -164,7 +164,7 @@ async def read_deferred(engine: PaymentEngine, selection: Selection) -> list[Pay
     others = await read_other_payouts(engine, may_have_waited)
     paid = PayoutResolution.BANK_PAID, PayoutResolution.PAID_BY_HAND
     return [
-        it for it in others if rules.needs_freeze(it) and it.pending_resolution in paid and it.id not in selected
+        it for it in others if not it.withdrawal_id and it.pending_resolution in paid and it.id not in selected
     ]
 
 

@@ -105,7 +105,7 @@ class BooksMonitor:
         text = f"a payout of {bank} has come back, or is in doubt: resolve it under Payouts in the console"
         note(WarningCode.PAYOUT_UNRESOLVED, is_unresolved, text)
         problems = await tables.bank_transfers.read_payout_problems(bank)
-        text = f"a statement of {bank} contradicts a payout: check the entry under Top-ups in the console"
+        text = f"a statement of {bank} contradicts a payout: resolve the entry under Payouts in the console"
         note(
             WarningCode.PAYOUT_MISMATCH,
             any(it.is_open and it.payout_state in PAYOUT_FAULTS for it in problems),

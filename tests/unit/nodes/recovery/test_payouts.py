@@ -206,6 +206,20 @@ def test_a_payout_of_a_later_account_is_kept_without_a_freeze(site):
     assert [doubt.id for doubt in go_back(site).step_back.payouts_in_doubt] == [payout.id]
 
 
+def test_a_later_part_of_a_debit_is_in_doubt_and_no_longer_counts_as_sent(site):
+    with thief(site) as nodes:
+        part = withdraw(nodes, run_id="", sent_date="2027-01-04", is_in_doubt=True)
+        save(
+            nodes, with_resolution(part, PayoutResolution.BANK_PAID, nodes.now_us, "eve", part.withdrawn_sequence)
+        )
+    go_back(site)
+    assert (states(site, part), load(site, part).sent_date, account(site)) == (
+        [PayoutState.IN_DOUBT],
+        "",
+        (0, True),
+    )
+
+
 def test_going_back_twice_undoes_the_resolution_of_a_doubt(site):
     with thief(site) as nodes:
         payout = withdraw(nodes)

@@ -293,6 +293,22 @@ async def test_a_recalled_top_up_is_not_paid_by_hand_either(treasury):
     assert await treasury.state(claim) is PayoutState.OWED
 
 
+async def test_a_recalled_top_up_is_not_paid_out_in_cash(treasury):
+    cash = DEPOSIT | {
+        "account": "alice@HDFC",
+        "kind": Kind.WITHDRAWAL,
+        "amount_minor": 5,
+        "is_cash": True,
+        "actor": "root",
+    }
+    await treasury.call("ChangeAccount", **cash)
+    await recall_top_up(treasury)
+    assert (await treasury.call("ChangeAccount", **cash)).replayed
+    assert await reason_of(treasury.call("ChangeAccount", **cash | {"payment_id": str(uuid4())})) == STOPPED
+    await treasury.move("alice", Kind.WITHDRAWAL, 200)
+    assert treasury.bank.gains() == [-5, 0]
+
+
 # -- the debits of a lost run ---------------------------------------------------
 
 
@@ -399,6 +415,35 @@ async def test_a_repayment_is_no_loss_while_its_payout_is_owed(treasury):
     await treasury.upload(treasury.debit(90, LOST_PAYOUT, counterparty_iban=IBANS["alice"]))
     with pytest.raises(FailedPrecondition):
         await treasury.explain(loss_minor=90)
+
+
+async def test_a_lost_run_that_was_written_off_still_stops_a_put_back(treasury):
+    payout = await treasury.send_and_return(90, is_in_doubt=True)
+    await pay_lost_run(treasury)
+    await treasury.explain(loss_minor=150)
+    assert await reason_of(treasury.resolve("BANK_DID_NOT_PAY", payout)) == "MAYBE_PAID"
+
+
+async def test_a_dismissal_that_3_2_has_proposed_can_be_accepted(treasury, monkeypatch):
+    await pay_twice(treasury)
+    [listed] = (await treasury.evidence()).entries
+    with monkeypatch.context() as patch:
+        patch.setattr("nodes.gateway.services.bank_statements.resolutions.is_unexplained_payment", lambda _: False)
+        proposal = await treasury.desk.propose("ResolveTransfer", id=listed.id, reason="why")
+    assert ((await treasury.accept(proposal)).state, [*(await treasury.evidence()).entries]) == (DONE, [])
+
+
+async def test_a_returned_payout_in_doubt_keeps_its_account_out_of_runs_until_it_is_put_back(treasury):
+    payout = replace(await treasury.doubt(50), sent_date=treasury.day(2), returned_date=treasury.day(1))
+    await treasury.commit(save_payouts([payout]))
+
+    async def list_left_out():
+        return [it.account for it in (await treasury.call("PreviewPayoutRun", bank="HDFC")).payouts if it.left_out]
+
+    await treasury.resolve("BANK_PAID", payout)
+    assert await list_left_out() == ["alice@HDFC"]
+    await treasury.resolve("PUT_BACK", payout)
+    assert (await list_left_out(), treasury.bank.gains()) == ([], [0, 0])
 
 
 async def test_staff_can_state_that_an_equal_debit_is_unrelated(treasury):
