@@ -49,8 +49,8 @@ _PAYOUT_CAUTIONS: dict[int, str] = {
     State.PAYOUT_PAID_TWICE: "The payout had already been sent, put back, replaced or paid by hand. Unless this"
     " debit is that payment by hand, ask the real bank to recall it, or withdraw the money from its owner.",
     State.PAYOUT_MISMATCH: "Look for it in your online banking. If the real bank has rejected some transfers of a"
-    " file, resolve those under Payouts, and its debit then matches the others. Otherwise, somebody may have"
-    " edited the file, or merely quoted a payout.",
+    " file, resolve those under Payouts, and its debit then matches the others. Otherwise, a recovery may have"
+    " lost its run, or somebody may have edited the file, or merely quoted a payout.",
 }
 
 

@@ -34,6 +34,7 @@ LEFT_OUT_TEXTS = {
     LeftOut.RUN_FULL: "This run is full, so it waits for the next one",
     LeftOut.ABANDONED: "The rest of the run was abandoned",
 }
+PENDING_TEXT = "Its resolution waits for another payout of this account, or else must be repeated"
 
 
 def describe_note(note: int) -> str:

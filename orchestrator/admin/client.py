@@ -275,9 +275,9 @@ class AdminClient(Connection):
         """Store a payout run, which moves no money until it is started."""
         return self._call(lambda: self._payouts.PlanPayoutRun, request, timeout=deadlines.slow_call_s).run
 
-    def start_payout_run(self, run_id: str, actor: str) -> payout_pb2.PayoutRun:
+    def start_payout_run(self, run_id: str, actor: str, confirmation: str = "") -> payout_pb2.PayoutRun:
         """Withdraw the amounts of a payout run, and seal it. It is safe to repeat."""
-        request = payout_pb2.StartPayoutRunRequest(run_id=run_id, actor=actor)
+        request = payout_pb2.StartPayoutRunRequest(run_id=run_id, actor=actor, recovery_confirmation=confirmation)
         return self._call(lambda: self._payouts.StartPayoutRun, request, timeout=_PAYOUT_TIMEOUT_S).run
 
     def abandon_payout_run(self, run_id: str, actor: str) -> payout_pb2.PayoutRun:
@@ -317,6 +317,21 @@ class AdminClient(Connection):
     def resolve_payouts(self, request: payout_pb2.ResolvePayoutsRequest) -> payout_pb2.ResolvePayoutsResponse:
         """Record what has become of payouts that the bank has not sent. It is safe to repeat."""
         return self._call(lambda: self._payouts.ResolvePayouts, request, timeout=_PAYOUT_TIMEOUT_S)
+
+    def get_payout_evidence(self, bank: str) -> payout_pb2.GetPayoutEvidenceResponse:
+        """Return what stops the payouts of a bank."""
+        request = payout_pb2.GetPayoutEvidenceRequest(bank=bank)
+        return self._call(lambda: self._payouts.GetPayoutEvidence, request, timeout=deadlines.slow_call_s)
+
+    def resolve_debits(self, request: payout_pb2.ResolveDebitsRequest) -> payout_pb2.ResolveDebitsResponse:
+        """Record whom the debits that match no payout have paid, and close them. It is safe to repeat."""
+        return self._call(lambda: self._payouts.ResolveDebits, request, timeout=_PAYOUT_TIMEOUT_S)
+
+    def resolve_transfers(
+        self, request: bank_statement_pb2.ResolveTransfersRequest
+    ) -> bank_statement_pb2.ResolveTransfersResponse:
+        """Credit or dismiss listed entries of a real account. It is safe to repeat."""
+        return self._call(lambda: self._bank_statements.ResolveTransfers, request, timeout=deadlines.slow_call_s)
 
     def void_authorization(
         self, request: account_pb2.VoidAuthorizationRequest

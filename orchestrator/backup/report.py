@@ -312,7 +312,7 @@ def _describe_history(history: GatewayRecoveryResult) -> Iterator[str]:
     if history.is_new_timeline:
         yield "If members top up by bank transfer, the latest imports and dismissals may be lost."
         yield f"  {_UPLOAD_AGAIN.format('of those imports')}"
-        yield "  Do that before the next payout run, and ask staff which payouts they have made since."
+        yield "  Ask staff which payouts they have made since. `cluster payout check` lists what a run needs."
     yield from _describe_doubts(history.payouts_in_doubt, are_frozen=False)
     if history.committed:
         yield f"The banks' ledgers have added {pluralize(history.committed, 'later transaction')}."

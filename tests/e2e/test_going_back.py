@@ -46,11 +46,11 @@ def campus(tmp_path_factory):
         call(folder, "down")
 
 
-def upload(campus, *amounts, expect=0):
+def upload(campus, *amounts, expect=0, **balances):
     """Import the account's whole history, which has a transfer from Anna for each amount, one a day."""
     text = reference_of("anna@UNI")
     entries = [camt.booking(f"2026-03-0{day}", str(euros), text) for day, euros in enumerate(amounts, 1)]
-    (path := campus.folder / "statement.xml").write_bytes(camt.file_of(*entries))
+    (path := campus.folder / "statement.xml").write_bytes(camt.file_of(*entries, **balances))
     campus.run("account", "deposit-statement", path, "--yes", expect=expect)
 
 
@@ -133,13 +133,15 @@ def test_going_back_keeps_a_downloaded_file_and_freezes_its_accounts_until_staff
     wait_until(lambda: time.time() > moment_s, "the moment has passed")
     campus.run("account", "deposit", "cafe@UNI", "5", "--reason=forged", "--id=forged")
     campus.run("settlement", "close", "1")
-    pay = "payout", "run", "--stalls=1", f"--out={tmp_path}", "--yes"
+    pay = "payout", "run", "--stalls=1", f"--out={tmp_path}", "--yes", "--no-order-waits"
+    upload(campus, 21, 300, last=f"{datetime.now(UTC):%F}")
     campus.run(*pay)
     campus.run("down")
 
     plan = campus.run("recover", "--to", f"{datetime.fromtimestamp(moment_s, UTC):%FT%TZ}", "--yes").stderr
     assert ("bar@UNI, cafe@UNI" in plan, "cluster account withdraw" in plan) == (True, False)
     campus.up()
+    upload(campus, 21, 300, last=f"{datetime.now(UTC):%F}")
     bar, cafe = list_payouts().values()
     assert list_accounts() == [(1000, True)] * 2
     campus.run("payout", "download", bar.run_id, f"--out={tmp_path / 'again'}", expect=1)
@@ -148,7 +150,7 @@ def test_going_back_keeps_a_downloaded_file_and_freezes_its_accounts_until_staff
     campus.run(*pay, expect=1)
 
     campus.run("payout", "resolve", "bank-paid", cafe.id, "--reason=on the statement", expect=1)
-    campus.run("payout", "resolve", "bank-paid", cafe.id, "--reason=on the statement", "--accept-loss")
+    campus.run("payout", "resolve", "bank-paid", cafe.id, "--reason=on the statement", "--accept-loss=5")
     campus.run("payout", "resolve", "bank-did-not-pay", bar.id, "--reason=rejected")
     assert (list_accounts(), list_payouts()["cafe"].shortfall_minor) == ([(1000, False), (0, False)], 500)
     campus.run(*pay)

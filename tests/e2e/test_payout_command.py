@@ -4,8 +4,10 @@ import csv
 import json
 import shutil
 from contextlib import contextmanager
+from datetime import datetime
 from pathlib import Path
 from subprocess import PIPE
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -17,6 +19,7 @@ from nodes.core.closed_loop.payouts import Note
 from nodes.presentation.payouts import NOTE_TEXTS
 from orchestrator.admin.client import connect_gateway
 from orchestrator.config.cluster_yaml import load_config
+from tests.support import camt
 from tests.support.replicated import ReplicatedCluster
 from tests.support.repositories import other_disk as other_disk
 from tests.support.repositories import path_in_memory as path_in_memory
@@ -127,7 +130,10 @@ def test_one_command_pays_a_stall_once_and_its_file_survives_the_loss_of_the_mac
         path.write_text(path.read_text().replace("  HDFC:\n", "  HDFC:\n    pain_version: 03\n"))
         cluster.run("apply")
         sell(cluster, 2, "1")
-        waiting = cluster.begin(*pay, "2", "--yes", "-o", "json", **PIPES)
+        today = f"{datetime.now(ZoneInfo(cluster.config.time_zone)):%F}"
+        (statement := tmp_path / "statement.xml").write_bytes(camt.file_of(opening="100", last=today))
+        cluster.run("account", "deposit-statement", str(statement), "--yes")
+        waiting = cluster.begin(*pay, "2", "--yes", "--no-order-waits", "-o", "json", **PIPES)
         wait_until(lambda: list_states(cluster)[:2] == ["sealed"] * 2, "the second run is sealed")
         cluster.run("ship")
         second = json.loads(waiting.communicate()[0])

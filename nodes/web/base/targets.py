@@ -40,6 +40,7 @@ PAGES = (
     "/payments",
     "/payments/{}",
     "/payouts",
+    "/payouts/evidence",
     "/payouts/new",
     "/payouts/{}",
     "/proposals",

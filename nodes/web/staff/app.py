@@ -16,6 +16,7 @@ from nodes.web.staff.money import (
     accounts,
     drawers,
     payments,
+    payout_evidence,
     payouts,
     reconciliation,
     reversals,
@@ -43,6 +44,7 @@ _STAFF_SCREENS = Screens(
             user_tasks,
             payout_iban,
             settlement,
+            payout_evidence,  # before the route of a run's ID
             payouts,
             reconciliation,
             payments,

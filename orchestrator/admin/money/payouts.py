@@ -18,14 +18,19 @@ from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.core.closed_loop.payouts import LeftOut, Note
 from nodes.presentation import payout_spreadsheet
-from nodes.presentation.payouts import LEFT_OUT_TEXTS, NOTE_TEXTS, describe_hold
+from nodes.presentation.payouts import LEFT_OUT_TEXTS, NOTE_TEXTS, PENDING_TEXT, describe_hold
 from orchestrator.admin.client import AdminClient
 from orchestrator.admin.registry.users import confirm
 from orchestrator.output.console import Progress, render_table
 
 _POLL_INTERVAL_S = 2.0
 _SHIPMENT_TIMEOUT_S = 300.0
-_ENUMS = {"state": pb.PayoutState, "left_out": pb.PayoutLeftOut, "resolution": pb.PayoutResolution}
+_ENUMS = {
+    "state": pb.PayoutState,
+    "left_out": pb.PayoutLeftOut,
+    "resolution": pb.PayoutResolution,
+    "pending_resolution": pb.PayoutResolution,
+}
 
 
 def count(run: pb.PayoutRun, *states: int) -> int:
@@ -43,12 +48,12 @@ def find_unfinished(gateway: AdminClient, bank: str, window: int) -> pb.PayoutRu
     return None
 
 
-def finish(gateway: AdminClient, run: pb.PayoutRun, actor: str) -> pb.PayoutRun:
+def finish(gateway: AdminClient, run: pb.PayoutRun, actor: str, confirmation: str = "") -> pb.PayoutRun:
     """Start or continue a run, show its progress, and return it when it is sealed. Raises `ClientError`."""
     with Progress(total := count(run)) as progress:
         progress.update("withdrawing the money")
         thread = ThreadPoolExecutor(1)
-        call = thread.submit(confirm, lambda: gateway.start_payout_run(run.id, actor))
+        call = thread.submit(confirm, lambda: gateway.start_payout_run(run.id, actor, confirmation))
         thread.shutdown(wait=False)
         while wait([call], _POLL_INTERVAL_S).not_done:
             with suppress(ClientError):  # The run reports the error if it lasts.
@@ -134,6 +139,8 @@ def describe_payouts(
         if payout.HasField("held_until"):
             notes = [describe_hold(payout.held_until.ToMicroseconds(), zone)]
         notes += [NOTE_TEXTS[Note(1 << number - 1)] for number in payout.notes]
+        if payout.pending_resolution:
+            notes.append(PENDING_TEXT)
         payee = payout.destination if payout.state == pb.PAYOUT_STATE_OWED else payout
         owner = payout.account, payout.name, payee.holder, payee.iban
         amount, state = format_money(payout.amount_minor, currency), _name(pb.PayoutState, payout.state)

@@ -12,6 +12,7 @@ import click
 from interbank.csv_writer import Dialect
 from interbank.names import fold_bank
 from nodes.common.errors import CommandError
+from orchestrator.cli.money import payout_evidence
 from orchestrator.cli.money.funding_files import ask
 from orchestrator.cli.options import Group, by_option, complete_node, dialect_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
@@ -42,6 +43,10 @@ def payout() -> None:
     """
 
 
+for _command in payout_evidence.check, payout_evidence.dismiss, payout_evidence.resolve_debits:
+    payout.add_command(_command)
+
+
 @payout.command("run")
 @click.option(
     "--stalls",
@@ -61,6 +66,12 @@ def payout() -> None:
 @click.option("--exclude", multiple=True, metavar="ACCOUNT", help="Leave this account out. It can be repeated.")
 @_out_option
 @click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option(
+    "--no-order-waits",
+    is_flag=True,
+    help="Confirm for the first run after a recovery that no order waits at the real bank, and that none of the"
+    " debits in `cluster payout check` has paid out money that is still in a wallet. --yes does not confirm that.",
+)
 @dialect_option
 @by_option
 @output_option
@@ -73,6 +84,7 @@ def run_payouts(
     exclude: tuple[str, ...],
     directory: Path,
     yes: bool,
+    no_order_waits: bool,
     dialect: Dialect,
     actor: str,
     output: str,
@@ -105,6 +117,7 @@ def run_payouts(
     with connect_gateway(config) as gateway:
         run = payouts.find_unfinished(gateway, bank, window or 0)
         _prepare(directory)
+        confirmation = ""
         if run:
             if exclude:
                 raise CommandError(f"the run {run.id} has already been started: finish it without --exclude")
@@ -112,9 +125,12 @@ def run_payouts(
         else:
             query = pb.PreviewPayoutRunRequest(bank=bank, window=window or 0, excluded_accounts=exclude)
             run = _plan(gateway, query, actor, zone)
+            confirmation = payout_evidence.confirm_recovery(
+                gateway, bank, zone, is_confirmed=no_order_waits, may_ask=not yes
+            )
             if not yes:
                 ask("Withdraw these amounts?")
-        run = payouts.finish(gateway, run, actor)
+        run = payouts.finish(gateway, run, actor, confirmation)
         if left_out := list(gateway.list_payouts(run_id=run.id, states=[pb.PAYOUT_STATE_LEFT_OUT])):
             click.echo("\n".join(payouts.describe_payouts(left_out, run.currency, zone, with_ids=False)), err=True)
         _save(gateway, run, directory, dialect, actor=actor, output=output, zone=zone)
@@ -307,7 +323,18 @@ def show(*, run_id: str | None, output: str, folder: ClusterFolder) -> None:
 @click.option("--run", "run_id", metavar="RUN", help="Resolve all open payouts of this run.")
 @click.option("--cash", is_flag=True, help="With `paid-by-hand`: the money was paid in cash.")
 @click.option(
-    "--accept-loss", is_flag=True, help="Record what a wallet lacks of a paid payout in doubt as a loss."
+    "--accept-loss",
+    "loss",
+    default="",
+    metavar="AMOUNT",
+    help="Record what the wallets lack of paid payouts in doubt as a loss. A refusal names the amount.",
+)
+@click.option(
+    "--unrelated-debit",
+    "debit_ids",
+    multiple=True,
+    metavar="ENTRY",
+    help="State that this debit, which a refusal has named, has paid none of the payouts. It can be repeated.",
 )
 @click.option("--reason", required=True, help="Why you resolve the payouts. It is recorded permanently.")
 @by_option
@@ -319,7 +346,8 @@ def resolve(
     payout_ids: tuple[str, ...],
     run_id: str | None,
     cash: bool,
-    accept_loss: bool,
+    loss: str,
+    debit_ids: tuple[str, ...],
     reason: str,
     actor: str,
     output: str,
@@ -337,6 +365,7 @@ def resolve(
       cluster payout resolve put-back --run RUN --reason "The bank rejected the file"
     """
     from interbank.v1.payout_pb2 import PayoutResolution, ResolvePayoutsRequest
+    from nodes.presentation.payout_evidence import parse_loss
     from orchestrator.admin.client import connect_gateway
     from orchestrator.admin.money import payouts
     from orchestrator.admin.registry.users import confirm
@@ -345,12 +374,17 @@ def resolve(
     if bool(payout_ids) == bool(run_id):
         raise click.UsageError("pass either the IDs of payouts or --run RUN")
     config = load_config(folder.config)
+    try:
+        loss_minor = parse_loss(loss, config.currency)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--accept-loss") from None
     request = ResolvePayoutsRequest(
         payout_ids=payout_ids,
         run_id=run_id or "",
         resolution=PayoutResolution.Value(f"PAYOUT_RESOLUTION_{resolution.upper().replace('-', '_')}"),
         is_cash=cash,
-        accept_loss=accept_loss,
+        loss_minor=loss_minor,
+        unrelated_debit_ids=debit_ids,
         actor=actor,
         reason=reason,
     )

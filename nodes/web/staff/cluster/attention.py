@@ -17,7 +17,7 @@ from nodes.web.staff.state import StaffConsole
 SCREENS: dict[str, str] = {
     WarningCode.SHORTFALL: "/reconciliation",
     WarningCode.BANK_STATEMENT_OVERDUE: "/top-ups",
-    WarningCode.PAYOUT_MISMATCH: "/top-ups",
+    WarningCode.PAYOUT_MISMATCH: "/payouts",
     WarningCode.PAYOUT_OVERDUE: "/payouts",
     WarningCode.PAYOUT_UNRESOLVED: "/payouts",
 }

@@ -23,6 +23,7 @@ from nodes.http_server.problems import to_problem
 from nodes.http_server.statements import RowPages, download_csv
 from nodes.presentation import payout_spreadsheet
 from nodes.presentation import payouts as words
+from nodes.presentation.payout_evidence import NO_ORDER_WAITS, parse_loss
 from nodes.presentation.reconciliation import name_period
 from nodes.web.base.pages import load_page, page, redirect
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
@@ -86,6 +87,14 @@ async def _preview(console: Console, session: Session, bank: str, window: int) -
     )
 
 
+async def read_evidence(console: Console, session: Session, bank: str) -> pb.GetPayoutEvidenceResponse:
+    """Return what stops the payouts of a bank. Raises `ClientError`."""
+    query = pb.GetPayoutEvidenceRequest(bank=bank)
+    return await session.call(
+        console, lambda gateway: gateway.payouts.GetPayoutEvidence, query, deadlines.slow_call_s
+    )
+
+
 async def _list_proposals(console: Console, session: Session) -> proposal_pb2.ListProposalsResponse:
     query = proposal_pb2.ListProposalsRequest()
     return await session.call(console, lambda gateway: gateway.proposals.ListProposals, query)
@@ -108,7 +117,7 @@ async def _name_periods(console: Console, session: Session) -> dict[int, str]:
     return {window.number: name_period(window, zone) for window in listed.windows if window.HasField("closed_at")}
 
 
-async def _answer(request: Request, response: Awaitable[Response]) -> Response:
+async def answer_in_form(request: Request, response: Awaitable[Response], **context: object) -> Response:
     """Return ``response``, or show its error inside the form."""
     try:
         return await response
@@ -116,7 +125,7 @@ async def _answer(request: Request, response: Awaitable[Response]) -> Response:
         raise
     except ClientError as error:
         problem = to_problem(error)
-        return page(request, "payouts_answer.html.j2", problem.status, problem=problem)
+        return page(request, "payouts_answer.html.j2", problem.status, problem=problem, **context)
 
 
 @router.get("/payouts")
@@ -137,6 +146,9 @@ async def show_payouts(
             requests[bank] = None
     context: dict[str, object] = {"listed": listed, "groups": _group(filter(_needs_attention, unsettled))}
     context |= {"requests": requests, "periods": await _name_periods(console, session)}
+    context["evidence_by_bank"] = {
+        bank: await read_evidence(console, session, bank) for bank in console.config.banks
+    }
     proposals = _open_by_run(await _list_proposals(console, session))
     return page(request, "payouts.html.j2", 200, open_proposals=proposals, words=words, **context)
 
@@ -164,6 +176,7 @@ async def show_preview(
         return page(request, "payouts_preview.html.j2", problem.status, problem=problem, **context)
     proposals = await _list_proposals(console, session)
     context |= {"run": preview.run, "groups": _group(preview.payouts), "open_proposals": _open_by_run(proposals)}
+    context["found"] = await read_evidence(console, session, bank)
     return page(request, "payouts_preview.html.j2", 200, needs_approval=proposals.second_approver, **context)
 
 
@@ -194,7 +207,7 @@ async def plan_run(
         except PasskeyPrompt as prompt:  # The passkey confirms this run's ID, so the repeat must not plan another.
             raise PasskeyPrompt(prompt.ceremony, prompt.options, f"/payouts/{planned.run.id}/start") from None
 
-    return await _answer(request, plan())
+    return await answer_in_form(request, plan(), bank=bank)
 
 
 @router.post("/payouts/resolve", dependencies=[requires_role_for("PayoutService/ResolvePayouts")])
@@ -203,9 +216,10 @@ async def resolve_payouts(  # noqa: PLR0913, PLR0917 - the fields of the form
     console: CurrentConsole,
     session: CurrentSession,
     payout: Annotated[list[str], Form(default_factory=list)],
+    unrelated_debit: Annotated[list[str], Form(default_factory=list)],
     whole_run: Annotated[str, Form()] = "",
     resolution: Annotated[str, Form()] = "",
-    accept_loss: Annotated[str, Form()] = "",
+    loss: Annotated[str, Form()] = "",
     reason: Annotated[str, Form()] = "",
 ) -> Response:
     """Resolve the ticked payouts, or all of the run ``whole_run``. It is safe to repeat."""
@@ -214,11 +228,16 @@ async def resolve_payouts(  # noqa: PLR0913, PLR0917 - the fields of the form
         name = f"PAYOUT_RESOLUTION_{resolution.removesuffix('_in_cash').upper()}"
         if not (payout or whole_run) or name not in pb.PayoutResolution.keys():  # noqa: SIM118 - not a dict
             raise InvalidArgument("tick at least one payout, and choose what has become of it")
+        try:
+            loss_minor = parse_loss(loss, console.config.currency)
+        except ValueError as error:
+            raise InvalidArgument(str(error)) from None
         order = pb.ResolvePayoutsRequest(
             payout_ids=() if whole_run else payout,
             run_id=whole_run,
             resolution=pb.PayoutResolution.Value(name),
-            accept_loss=bool(accept_loss),
+            loss_minor=loss_minor,
+            unrelated_debit_ids=unrelated_debit,
             reason=reason,
         )
         order.is_cash = resolution.endswith("_in_cash")
@@ -228,7 +247,7 @@ async def resolve_payouts(  # noqa: PLR0913, PLR0917 - the fields of the form
         run_ids = {payout.run_id for payout in resolved.payouts}
         return load_page(f"/payouts/{run_ids.pop()}".rstrip("/") if len(run_ids) == 1 else "/payouts")
 
-    return await _answer(request, resolve())
+    return await answer_in_form(request, resolve(), unrelated_debits=unrelated_debit)
 
 
 async def _render_run(
@@ -238,6 +257,11 @@ async def _render_run(
     payouts = await _list_payouts(console, session, pb.ListPayoutsRequest(run_id=run_id))
     context |= {"run": run, "groups": _group(payouts), "periods": await _name_periods(console, session)}
     context |= {"proposal": _open_by_run(proposals).get(run_id), "needs_approval": proposals.second_approver}
+    is_waiting = run.state == pb.PAYOUT_RUN_STATE_PLANNED or (words.count_open(run) and not run.is_executed)
+    context["found"] = (
+        await read_evidence(console, session, run.bank) if is_waiting else pb.GetPayoutEvidenceResponse()
+    )
+    context["no_order_waits"] = NO_ORDER_WAITS
     return page(request, "payouts_run.html.j2", status, words=words, **context)
 
 
@@ -258,18 +282,22 @@ async def show_progress(
     return page(request, "payouts_progress.html.j2", 200, run=run, words=words)
 
 
-async def _start(console: Console, session: Session, run_id: str) -> Response:
-    order = pb.StartPayoutRunRequest(run_id=run_id)
+async def _start(console: Console, session: Session, run_id: str, confirmation: str = "") -> Response:
+    order = pb.StartPayoutRunRequest(run_id=run_id, recovery_confirmation=confirmation)
     await session.call(console, lambda gateway: gateway.payouts.StartPayoutRun, order, deadlines.slow_call_s)
     return load_page(f"/payouts/{run_id}")
 
 
 @router.post("/payouts/{run_id}/start", dependencies=[requires_role_for("PayoutService/StartPayoutRun")])
 async def start_run(
-    request: Request, console: CurrentConsole, session: CurrentSession, run_id: _RunId
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    run_id: _RunId,
+    confirmation: Annotated[str, Form()] = "",
 ) -> Response:
     """Start a planned run or finish an interrupted one, or propose to. It is safe to repeat."""
-    return await _answer(request, _start(console, session, run_id))
+    return await answer_in_form(request, _start(console, session, run_id, confirmation))
 
 
 @router.post("/payouts/{run_id}/abandon", dependencies=[requires_role_for("PayoutService/AbandonPayoutRun")])
@@ -283,7 +311,7 @@ async def abandon_run(
         await session.call(console, lambda gateway: gateway.payouts.AbandonPayoutRun, order, deadlines.slow_call_s)
         return load_page(f"/payouts/{run_id}")
 
-    return await _answer(request, abandon())
+    return await answer_in_form(request, abandon())
 
 
 @router.post("/payouts/{run_id}/file", dependencies=[requires_role_for("PayoutService/DownloadPayoutFile")])

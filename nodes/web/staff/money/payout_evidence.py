@@ -1,0 +1,84 @@
+"""The page that lists what stops a bank's payouts, where an operator resolves the debits that match none."""
+
+from typing import Annotated
+
+from fastapi import APIRouter, Form, Query, Request, Response
+from pydantic import BaseModel
+
+from interbank import FailedPrecondition, InvalidArgument
+from interbank.deadlines import deadlines
+from interbank.v1 import payout_pb2 as pb
+from nodes.presentation import payout_evidence as evidence_words
+from nodes.presentation import payouts as words
+from nodes.web.base.pages import load_page, page
+from nodes.web.base.sessions import CurrentSession, requires_role_for
+from nodes.web.base.state import CurrentConsole
+from nodes.web.staff.money.payouts import answer_in_form, read_evidence
+from nodes.web.staff.money.top_ups import WORDS, digest_of
+
+_Bank = Annotated[str, Query(pattern="^[A-Za-z0-9_-]*$")]
+
+router = APIRouter(prefix="/payouts/evidence")
+
+
+class _Form(BaseModel):
+    entry: list[str] = []
+    all_entries: bool = False
+    withdrawals: str = ""
+    payout: list[str] = []
+    all_in_doubt: bool = False
+    shown: str = ""
+    """The digest of the evidence that the page showed, to which the two fields for "all" refer."""
+    loss: str = ""
+    reason: str = ""
+
+
+@router.get("")
+async def show_evidence(
+    request: Request, console: CurrentConsole, session: CurrentSession, bank: _Bank = ""
+) -> Response:
+    """Show the entries that stop the payouts, and what the first run after a recovery must confirm."""
+    bank = bank or next(iter(console.config.banks), "")
+    found = await read_evidence(console, session, bank)
+    context = {"bank": bank, "found": found, "shown": digest_of(found), "words": words}
+    return page(request, "payouts_evidence.html.j2", 200, evidence_words=evidence_words, **context, **WORDS)
+
+
+@router.post("", dependencies=[requires_role_for("PayoutService/ResolveDebits")])
+async def resolve_debits(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    form: Annotated[_Form, Form()],
+    bank: _Bank = "",
+) -> Response:
+    """Record whom the ticked debits have paid, and close them. It is safe to repeat."""
+
+    async def resolve() -> Response:
+        order = _to_request(form, console.config.currency)
+        if form.all_entries or form.all_in_doubt:
+            found = await read_evidence(console, session, bank)
+            if digest_of(found) != form.shown:
+                raise FailedPrecondition("the entries or the payouts have changed: reload this page")
+            if form.all_entries:
+                order.entry_ids[:] = evidence_words.list_resolvable_ids(found)
+            if form.all_in_doubt:
+                order.payout_ids.extend(payout.id for payout in evidence_words.list_rescued(found))
+        if not order.entry_ids:
+            raise InvalidArgument("tick at least one entry")
+        await session.call(console, lambda gateway: gateway.payouts.ResolveDebits, order, deadlines.slow_call_s)
+        return load_page("/payouts")
+
+    return await answer_in_form(request, resolve())
+
+
+def _to_request(form: _Form, currency: str) -> pb.ResolveDebitsRequest:
+    lines = [line for line in form.withdrawals.splitlines() if line.strip()]
+    try:
+        parts = [evidence_words.parse_part(line, currency) for line in lines]
+        loss_minor = evidence_words.parse_loss(form.loss, currency)
+    except ValueError as error:
+        raise InvalidArgument(str(error)) from None
+    return pb.ResolveDebitsRequest(
+        entry_ids=form.entry, withdrawals=parts, payout_ids=form.payout, loss_minor=loss_minor, reason=form.reason
+    )

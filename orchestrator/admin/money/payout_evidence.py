@@ -1,0 +1,91 @@
+"""Describes what stops the payouts of a bank, for `cluster payout`."""
+
+from collections.abc import Sequence
+from datetime import tzinfo
+from typing import Any
+
+from interbank.money import format_money
+from interbank.v1 import payout_pb2 as pb
+from interbank.v1.bank_statement_pb2 import BankTransfer
+from nodes.bank_statements.transfers import describe_state
+from nodes.core.closed_loop.bank_transfers import State
+from nodes.presentation.payout_evidence import list_debits, list_reversals
+from orchestrator.admin.money.payouts import describe_payouts, payout_to_json
+from orchestrator.output.console import render_table
+
+
+def is_stopped(found: pb.GetPayoutEvidenceResponse) -> bool:
+    """Return whether the gateway refuses to plan a run."""
+    return bool(found.entries or found.recovery.missing_through)
+
+
+def describe(bank: str, found: pb.GetPayoutEvidenceResponse, currency: str, zone: tzinfo) -> list[str]:
+    """Return the lines that list a bank's evidence, with the command that resolves each kind."""
+    lines = [f"{bank}: " + ("the payouts are stopped" if is_stopped(found) else "nothing stops the payouts")]
+    if reversals := list_reversals(found):
+        lines += _describe_entries(reversals)
+        lines.append(
+            "Withdraw what was recalled with `cluster account withdraw`, and run `cluster payout dismiss`."
+        )
+    if debits := list_debits(found):
+        lines += _describe_entries([*debits, *found.credits])
+        if found.payouts:
+            lines += ["The debits may have paid these payouts:", *describe_payouts(found.payouts, currency, zone)]
+        lines.append("Look up whom the debits have paid, and record that with `cluster payout resolve-debits`.")
+    if found.HasField("recovery"):
+        lines += describe_review(found.recovery, zone)
+    return lines
+
+
+def describe_review(review: pb.RecoveryReview, zone: tzinfo) -> list[str]:
+    """Return the lines that staff read before the first run after a recovery."""
+    ends_at = review.history_ends_at.ToDatetime(zone)
+    lines = [f"A recovery has lost the records after {ends_at:%Y-%m-%d %H:%M}, which may have contained payouts."]
+    if review.missing_through:
+        lines.append(
+            f"Upload the statements from {ends_at:%Y-%m-%d} through {review.missing_through}, with"
+            " `cluster account deposit-statement`."
+        )
+    elif not review.is_covered:
+        lines.append("The imported statements do not show all of these days, so check them at the real bank.")
+    if not review.debits:
+        return [*lines, "No imported statement has an unexplained debit since then."]
+    advice = "If one of these debits has paid out money that is still in a wallet, withdraw it before the run:"
+    return [*lines, advice, *_describe_entries(review.debits)]
+
+
+def _describe_entries(transfers: Sequence[BankTransfer]) -> list[str]:
+    rows = [("ENTRY", "BOOKED", "AMOUNT", "ACCOUNT", "STATE", "TEXT")]
+    for transfer in transfers:
+        entry = transfer.entry
+        amount = format_money(entry.amount_minor if entry.is_credit else -entry.amount_minor, entry.currency)
+        text = " ".join(filter(None, [entry.counterparty, entry.text, transfer.payout_reference.upper()]))
+        rows.append((transfer.id, entry.booking_date, amount, entry.account, describe_state(transfer.state), text))
+    return render_table(rows)
+
+
+def to_json(found: pb.GetPayoutEvidenceResponse) -> dict[str, Any]:
+    """Return the fields of a bank's evidence. ``recovery`` is None unless a run must confirm one."""
+    review, recovery = found.recovery, None
+    if found.HasField("recovery"):
+        recovery = {
+            "history_ends_at": review.history_ends_at.ToJsonString(),
+            "recovered_at": review.recovered_at.ToJsonString(),
+            "missing_through": review.missing_through,
+            "is_covered": review.is_covered,
+            "debits": [*map(_entry_to_json, review.debits)],
+        }
+    return {
+        "is_stopped": is_stopped(found),
+        "entries": [*map(_entry_to_json, found.entries)],
+        "credits": [*map(_entry_to_json, found.credits)],
+        "payouts": [*map(payout_to_json, found.payouts)],
+        "recovery": recovery,
+    }
+
+
+def _entry_to_json(transfer: BankTransfer) -> dict[str, Any]:
+    names = "booking_date", "amount_minor", "currency", "is_credit", "is_reversal", "account", "text"
+    fields = {name: getattr(transfer.entry, name) for name in names}
+    state = State(transfer.state).name.lower()
+    return {"id": transfer.id, "state": state, **fields, "payout_reference": transfer.payout_reference}
