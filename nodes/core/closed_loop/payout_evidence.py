@@ -45,7 +45,7 @@ def may_explain_debit(payout: Payout) -> bool:
         return True
     if payout.resolution is PayoutResolution.PAID_BY_HAND:
         return not payout.is_cash
-    return payout.resolution is PayoutResolution.BANK_PAID and not payout.sent_entry_id
+    return payout.resolution is PayoutResolution.BANK_PAID and not payout.sent_date
 
 
 def find_unconfirmed(truncations: Iterable[Truncation], runs: Iterable[PayoutRun]) -> list[Truncation]:

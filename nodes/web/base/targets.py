@@ -56,6 +56,7 @@ PAGES = (
     "/settlement/{}/payouts",
     "/to/{}",
     "/top-ups",
+    "/top-ups/several",
     "/top-ups/{}",
     "/users",
     "/users/_import/file",

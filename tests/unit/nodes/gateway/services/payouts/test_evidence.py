@@ -374,6 +374,15 @@ async def test_an_interrupted_request_keeps_the_runs_stopped_and_is_not_carried_
     assert (treasury.bank.gains(), [*(await treasury.evidence()).entries]) == ([-150, 0], [])
 
 
+async def test_the_part_of_one_debit_does_not_explain_another(treasury):
+    await pay_lost_run(treasury)
+    [part] = (await treasury.explain(alice=150)).payouts
+    await pay_lost_payout(treasury)
+    assert not (await treasury.evidence()).payouts
+    with pytest.raises(FailedPrecondition):
+        await treasury.explain(payout_ids=[part.id])
+
+
 async def test_a_lost_runs_rescued_withdrawal_is_not_made_again(treasury):
     rescued = await treasury.withdraw(150, run_id="", is_in_doubt=True)
     await pay_lost_run(treasury)
