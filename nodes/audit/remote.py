@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from tempfile import TemporaryFile
-from typing import IO, Protocol, TypeVar
+from typing import IO, Any, Protocol, TypeVar
 
 from msgspec import DecodeError, msgpack
 from msgspec.structs import replace
@@ -44,6 +44,8 @@ from nodes.core.models import Decision
 from nodes.core.process_names import GATEWAY
 from nodes.storage.copy import copy_node
 from nodes.storage.errors import CorruptDatabase, DamagedPage, NotInChain
+from nodes.storage.gateway_changes import RowChange
+from nodes.storage.gateway_tables import with_types
 from nodes.storage.interface import Database
 from nodes.storage.summaries import TurnoverKey, page_summaries
 
@@ -96,7 +98,7 @@ def read_snapshot(
     banks: Mapping[str, NodeClient],
     after: Mapping[str, ChainHead] | None = None,
     *,
-    include_passwords: bool = False,
+    for_backup: bool = False,
     skipped: Mapping[str, str] = {},
 ) -> Iterator[tuple[GatewayRecords, list[BankRecords]]]:
     """Take a snapshot, and yield the records of all nodes as of that snapshot.
@@ -106,6 +108,7 @@ def read_snapshot(
 
     A bank that is unavailable, fails midway or sends unreadable records is left out, and is listed in
     `GatewayRecords.absent`. So are the banks in ``skipped``, which maps their names to the reasons.
+    `GatewayRecords.side_tables` is read only ``for_backup``.
 
     Raises `interbank.ClientError` if the gateway fails in one of these ways, and `NotFound` if it has a bank that
     is not in ``banks``. A node whose whole history is read first verifies its file, which can raise `DamagedNode`.
@@ -113,7 +116,9 @@ def read_snapshot(
     with TemporaryFile() as spool:
         # The sums keep growing, so they are read first. The snapshot then has every decision that they include.
         summaries = _spool(spool, () if after and GATEWAY in after else _fetch_summaries(gateway), SummaryPage)
-        snapshot, nodes, absent = _read_states(gateway, banks, skipped, include_passwords)
+        snapshot, nodes, absent = _read_states(gateway, banks, skipped)
+        # These tables keep changing, so they are read as soon after the snapshot as possible.
+        side_tables = _fetch_side_tables(gateway) if for_backup else {}
         for name, node in nodes.items():
             with _noting_absence(name, absent):
                 if start := after and after.get(name):
@@ -127,16 +132,13 @@ def read_snapshot(
                     ledgers.append(nodes[bank.bank].bank_records(spool, progress, has_outbox=bank.has_own_ledger))
         if not (after and GATEWAY in after):
             records = replace(records, file_errors=_check_derived_tables(gateway))
-        position = LogPosition(snapshot.timeline)
-        yield (
-            replace(records, absent=dict(sorted(absent.items())), position=position, summaries=summaries),
-            ledgers,
-        )
+        records = replace(records, position=LogPosition(snapshot.timeline), side_tables=side_tables)
+        yield replace(records, absent=dict(sorted(absent.items())), summaries=summaries), ledgers
 
 
 def read_unlisted(gateway: NodeClient, banks: Mapping[str, NodeClient]) -> list[UnlistedAccount]:
     """Return the unlisted accounts of the banks that respond, without reading any history. See `read_snapshot`."""
-    _, nodes, _ = _read_states(gateway, banks, {}, include_passwords=False)
+    _, nodes, _ = _read_states(gateway, banks, {})
     users = [row for page in nodes.pop(GATEWAY).state for row in page.users]
     return find_unlisted(users, {bank: node.accounts for bank, node in nodes.items()})
 
@@ -189,14 +191,14 @@ async def _create_snapshot(client: NodeClient, bank: str, number: int) -> pb.Rea
 
 
 def _read_states(
-    gateway: NodeClient, banks: Mapping[str, NodeClient], skipped: Mapping[str, str], include_passwords: bool
+    gateway: NodeClient, banks: Mapping[str, NodeClient], skipped: Mapping[str, str]
 ) -> "tuple[operator_pb2.CreateSnapshotResponse, dict[str, _RemoteReader], dict[str, str]]":
     """Take a snapshot, and read the mutable state at once: nodes retain it only for the newest snapshots."""
     for _ in range(_SNAPSHOT_ATTEMPTS):
         snapshot = gateway.take_snapshot(retain_state=True, allow_absent=True)
         if unknown := [bank.bank for bank in snapshot.banks if bank.bank not in banks]:
             raise NotFound(f"the gateway has banks that are not configured here: {', '.join(unknown)}")
-        nodes = {GATEWAY: _RemoteReader(GATEWAY, gateway, snapshot, snapshot.head, include_passwords)}
+        nodes = {GATEWAY: _RemoteReader(GATEWAY, gateway, snapshot, snapshot.head)}
         absent, has_expired = {**snapshot.absent_banks, **skipped}, False
         for bank in (bank for bank in snapshot.banks if bank.bank not in absent):
             try:
@@ -207,6 +209,22 @@ def _read_states(
         if not has_expired:
             break
     return snapshot, nodes, absent
+
+
+def _fetch_side_tables(gateway: NodeClient) -> dict[str, list[Any]]:
+    tables: dict[str, list[Any]] = {}
+    cursor = b""
+    while True:
+        response = gateway.read_state(pb.ReadSnapshotRequest(tables_from=cursor))
+        try:
+            page = with_types(msgpack.decode(response.page, type=list[RowChange]))
+        except DecodeError as error:
+            advice = "if it runs another release than this command, take the backup with that release"
+            raise Internal(escape_unprintable(f"{GATEWAY} sent unreadable tables ({error}): {advice}")) from error
+        for change in page:
+            tables.setdefault(change.table, []).extend(change.rows)
+        if not (cursor := response.next_tables_from):
+            return tables
 
 
 def _fetch_summaries(gateway: NodeClient) -> Iterator[bytes]:
@@ -271,7 +289,6 @@ class _RemoteReader:
         client: NodeClient,
         snapshot: operator_pb2.CreateSnapshotResponse,
         head: bank_pb2.ChainHead,
-        passwords: bool = False,
     ) -> None:
         self.name = name
         self._client = client
@@ -280,14 +297,10 @@ class _RemoteReader:
         self.state: list[StatePage] = []
         self._patience_s = _PATIENCE_CALLS * deadlines.slow_call_s
         self._patience_s += _PATIENCE_PER_DECISION_S * snapshot.head.last_sequence
-        request = pb.ReadSnapshotRequest(snapshot_number=snapshot.snapshot_number, include_passwords=passwords)
-        (after := request.payouts_after).SetInParent()
+        request = pb.ReadSnapshotRequest(snapshot_number=snapshot.snapshot_number)
         while request.start or not self.state:
             response = self._call(client.read_state, request)
-            self.state.append(page := self._decode(response.page, StatePage))
-            after.payout_id = page.payouts[-1].id if page.payouts else after.payout_id
-            after.run_id = page.payout_runs[-1].id if page.payout_runs else after.run_id
-            after.user = page.payout_destinations[-1].user if page.payout_destinations else after.user
+            self.state.append(self._decode(response.page, StatePage))
             request.start = response.next_start
 
     def verify_file(self) -> None:
@@ -329,11 +342,6 @@ class _RemoteReader:
         recoveries = [each for page in state for each in page.recoveries]
         changes = [each for page in state for each in page.registry_changes if each.entry <= self._head.number]
         users = dict.fromkeys(each for page in state for each in page.users if each.entry <= self._head.number)
-        passwords = {user: each for page in state for user, each in page.passwords.items()}
-        names = {row.user: row for page in state for row in page.display_names}
-        endpoints = {row.id: row for page in state for row in page.webhook_endpoints}
-        mails = {row.id: row for page in state for row in page.mails}
-        truncations = [row for page in state for row in page.truncations]
         return GatewayRecords(
             epoch=epoch,
             decisions=self._spool(spool, self._fetch_records(progress), list[Decision]),
@@ -343,23 +351,8 @@ class _RemoteReader:
                 recoveries, resolutions, windows, changes
             ),
             recoveries=recoveries,
-            registry=RegistryRecords(
-                changes,
-                list(users),
-                passwords,
-                [*names.values()],
-                [*endpoints.values()],
-                truncations,
-                [*mails.values()],
-            ),
+            registry=RegistryRecords(changes, list(users)),
             windows=windows,
-            files=[each for page in state for each in page.files],
-            bank_transfers=[*{row.id: row for page in state for row in page.bank_transfers}.values()],
-            real_accounts=[row for page in state for row in page.real_accounts],
-            corrections=[*{row.id: row for page in state for row in page.corrections}.values()],
-            payouts=[row for page in state for row in page.payouts],
-            payout_runs=[row for page in state for row in page.payout_runs],
-            payout_destinations=[row for page in state for row in page.payout_destinations],
             count=self.count,
             find_earlier=self._find_earlier,
         )

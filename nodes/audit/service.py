@@ -4,15 +4,16 @@ Records and chain entries are immutable, so a page that is read after a snapshot
 Accounts and holds do change, so a bank retains their state as of its most recent snapshots. Reading a page delays
 the node's next batch by about 10 ms.
 
-Records are sent in the same encoding that the hash chain covers, so adding a field to a record requires no change
-here.
+Records are sent in the same encoding that the hash chain covers, and the side tables are sent as they are
+declared. Adding a field or a table therefore requires no change here.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from cachetools import FIFOCache
-from msgspec import DecodeError, field
+from msgspec import DecodeError
 from msgspec.msgpack import decode, encode
 from msgspec.structs import astuple
 
@@ -21,23 +22,19 @@ from interbank.tls import MESSAGE_BYTES_MAX
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import audit_pb2_grpc
 from interbank.v1.bank_pb2 import BankSnapshot
-from nodes.core.closed_loop.bank_transfers import BankTransfer
-from nodes.core.closed_loop.payouts import Payout, PayoutDestination, PayoutRun
-from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.heuristic import Resolution
-from nodes.core.history.records import CHAIN_PAGE, RECORDS_PAGE, Recovery, RegisteredFile, SummaryPage
+from nodes.core.history.records import CHAIN_PAGE, RECORDS_PAGE, Recovery, SummaryPage
 from nodes.core.ledger import Account, Hold
 from nodes.core.models import Contradiction, Decision, Record
 from nodes.core.settlement import Window
-from nodes.core.users.display_names import DisplayName
-from nodes.core.users.mail import Mail
-from nodes.core.users.registry import RegistryChange, StoredPassword, UserRow
-from nodes.core.users.webhooks import Endpoint, Truncation
+from nodes.core.users.registry import RegistryChange, UserRow
 from nodes.core.validation import EPOCH_MAX
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import Aborted, PermissionDenied, Unimplemented, invalid_fields
 from nodes.storage.derived_check import FIRST_PAGE, Cursor, check_derived_page
 from nodes.storage.errors import DamagedPage
+from nodes.storage.gateway_changes import RowChange
+from nodes.storage.gateway_tables import SIDE_TABLES, Key, TableReader, is_key, key_of
 from nodes.storage.interface import BankStore, GatewayStore, Store
 from nodes.storage.summaries import TurnoverKey
 from nodes.telemetry.audit_log import AuditLog
@@ -52,41 +49,23 @@ _PAGE_BYTES_MAX = MESSAGE_BYTES_MAX - 1024
 """The maximum size of an encoded page. A full page of decisions with metadata can exceed it."""
 _WINDOWS_PAGE = 100
 """The number of windows in a page. It is small, because a window contains a flow for each pair of banks."""
-_ENDPOINTS_PAGE = 500
-"""The number of webhook endpoints in a page. It is small, because a URL can be long."""
 
 Result = TypeVar("Result")
 Store_co = TypeVar("Store_co", bound=Store, covariant=True)
 
 
 class StatePage(Record, frozen=True):
-    """A page of a node's stored data, other than its decisions, its journal entries and its hash chain."""
+    """A page of the data that an audit reads, other than decisions, journal entries and the hash chain."""
 
     accounts: Sequence[Account] = ()
     holds: Sequence[Hold] = ()
     contradictions: Sequence[Contradiction] = ()
     resolutions: Sequence[Resolution] = ()
     recoveries: Sequence[Recovery] = ()
-    passwords: Mapping[str, StoredPassword] = field(default={}, name="password_overrides")
     windows: Sequence[Window] = ()
-    files: Sequence[RegisteredFile] = ()
-    """The registered payment files.
-
-    If a file is registered between two pages, a file may appear twice, but none is skipped. The same is true of
-    the fields that follow.
-    """
     registry_changes: Sequence[RegistryChange] = ()
     users: Sequence[UserRow] = ()
-    display_names: Sequence[DisplayName] = ()
-    webhook_endpoints: Sequence[Endpoint] = ()
-    truncations: Sequence[Truncation] = ()
-    bank_transfers: Sequence[BankTransfer] = ()
-    real_accounts: Sequence[RealAccount] = ()
-    corrections: Sequence[Correction] = ()
-    payouts: Sequence[Payout] = ()
-    payout_runs: Sequence[PayoutRun] = ()
-    payout_destinations: Sequence[PayoutDestination] = ()
-    mails: Sequence[Mail] = ()
+    """If a user is changed between two pages, a record may appear twice, but none is skipped."""
 
 
 class SnapshotExpired(Exception):
@@ -175,53 +154,44 @@ class GatewayAuditService(_AuditService[GatewayStore]):
             return await self._check_derived(request.check_from)
         if request.HasField("summaries_after"):
             return await self._read_summaries(request.summaries_after)
-        after = request.payouts_after
-        if "\0" in after.payout_id + after.run_id + after.user:  # PostgreSQL would reject the statement.
-            raise invalid_fields(("payouts_after", "must be the keys of the last rows that were returned"))
+        if request.HasField("tables_from"):
+            return await self._read_side_tables(request.tables_from)
+        if request.include_passwords:  # Ignoring it would produce a backup without passwords or payouts.
+            problem = "was replaced by `tables_from`: take the backup with the gateway's own release"
+            raise invalid_fields(("include_passwords", problem))
         start, rows = min(request.start, EPOCH_MAX), slice(request.start, request.start + RECORDS_PAGE)
         first_window = request.start // RECORDS_PAGE * _WINDOWS_PAGE
-        first_endpoint = start // RECORDS_PAGE * _ENDPOINTS_PAGE
 
         async def read(state: _NodeState[GatewayStore]) -> StatePage:
             store, registry = state.store, state.store.registry
             store.discard_cache()
-            real_accounts = store.tables.real_accounts
-            accounts = await real_accounts.read_rows() if request.include_passwords else []
-            corrections = [row for account in accounts for row in await real_accounts.corrections(account.iban)]
-            payouts, runs, destinations = await _read_payouts(store, request)
             return StatePage(
                 contradictions=(await store.contradictions())[rows],
                 resolutions=(await store.resolutions())[rows],
                 recoveries=(await store.recoveries())[rows],
-                passwords=await registry.read_passwords(start, RECORDS_PAGE) if request.include_passwords else {},
                 windows=(await store.windows())[first_window : first_window + _WINDOWS_PAGE],
-                files=await store.read_files(start, RECORDS_PAGE),
                 registry_changes=(await registry.changes(offset=start, limit=RECORDS_PAGE))[0],
                 users=await registry.read_rows(start, RECORDS_PAGE),
-                display_names=await registry.read_display_rows(start, RECORDS_PAGE)
-                if request.include_passwords
-                else [],
-                webhook_endpoints=await store.tables.endpoints.read_rows(first_endpoint, _ENDPOINTS_PAGE)
-                if request.include_passwords
-                else [],
-                truncations=(await store.tables.truncations())[rows] if request.include_passwords else [],
-                bank_transfers=await store.tables.bank_transfers.read_rows(start, RECORDS_PAGE)
-                if request.include_passwords
-                else [],
-                real_accounts=accounts[rows],
-                corrections=corrections[rows],
-                payouts=payouts,
-                payout_runs=runs,
-                payout_destinations=destinations,
-                mails=await store.tables.mail.read_rows(start, RECORDS_PAGE) if request.include_passwords else [],
             )
 
-        if request.include_passwords:
-            self._audit_log.record(current_caller(), "read-password-hashes")
         page = await self._query(read)
         has_more = RECORDS_PAGE in map(len, astuple(page)) or len(page.windows) == _WINDOWS_PAGE
-        has_more |= len(page.webhook_endpoints) == _ENDPOINTS_PAGE
         return pb.ReadSnapshotResponse(page=encode(page), next_start=rows.stop if has_more else 0)
+
+    async def _read_side_tables(self, encoded: bytes) -> pb.ReadSnapshotResponse:
+        last_keys = _decode_last_keys(encoded)
+
+        async def read(state: _NodeState[GatewayStore]) -> pb.ReadSnapshotResponse:
+            state.store.discard_cache()
+            limit = RECORDS_PAGE
+            while True:
+                response = await _read_next_rows(state.store.tables, last_keys, limit)
+                if response.ByteSize() <= _PAGE_BYTES_MAX or limit == 1:
+                    return response
+                limit //= 2
+
+        self._audit_log.record(current_caller(), "read-password-hashes")
+        return await self._query(read)
 
     async def _check_derived(self, encoded: bytes) -> pb.ReadSnapshotResponse:
         try:
@@ -329,15 +299,28 @@ def _page_range(request: pb.ReadRecordsRequest | pb.ReadChainRequest, size: int 
     return after, min(request.until, after + size, EPOCH_MAX)
 
 
-async def _read_payouts(
-    store: GatewayStore, request: pb.ReadSnapshotRequest
-) -> tuple[list[Payout], list[PayoutRun], list[PayoutDestination]]:
-    """Return the next page of each table of payouts. Rows can be deleted, so an offset could skip some."""
-    if not (request.include_passwords and request.HasField("payouts_after")):
-        return [], [], []
-    reader, after = store.tables.payouts, request.payouts_after
-    return (
-        await reader.payouts_after(after.payout_id, RECORDS_PAGE),
-        await reader.runs_after(after.run_id, RECORDS_PAGE),
-        await reader.destinations(after.user, RECORDS_PAGE),
-    )
+def _decode_last_keys(encoded: bytes) -> Mapping[str, Key]:
+    """Decode ``tables_from``, which maps each table that may have more rows to the key of the last row sent."""
+    if not encoded:
+        return dict.fromkeys(SIDE_TABLES, ())
+    with suppress(DecodeError, UnicodeDecodeError, RecursionError):
+        last_keys = decode(encoded, type=dict[str, Key])
+        if all(table in SIDE_TABLES and is_key(table, key) for table, key in last_keys.items()):
+            return last_keys
+    raise invalid_fields(("tables_from", "must be empty, or the previous `next_tables_from`"))
+
+
+async def _read_next_rows(
+    reader: TableReader, last_keys: Mapping[str, Key], limit: int
+) -> pb.ReadSnapshotResponse:
+    """Read all unfinished tables at one moment, so that small tables that refer to each other agree.
+
+    Rows can be deleted between two pages, so an offset in place of the keys could skip some.
+    """
+    page, unfinished = [], {}
+    for table, after in last_keys.items():
+        rows = await reader.read_page(table, after, limit)
+        page.append(RowChange(table, rows))
+        if len(rows) == limit:
+            unfinished[table] = key_of(table, rows[-1])
+    return pb.ReadSnapshotResponse(page=encode(page), next_tables_from=encode(unfinished) if unfinished else b"")

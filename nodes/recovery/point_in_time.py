@@ -27,7 +27,7 @@ from nodes.common.progress import Progress
 from nodes.core.closed_loop.payout_resolutions import needs_freeze
 from nodes.core.closed_loop.payouts import PayoutState, payout_id_of
 from nodes.core.history.hash_chain import ChainHead, HashChain
-from nodes.core.history.records import RECORDS_PAGE, LogPosition, RegisteredFile
+from nodes.core.history.records import RECORDS_PAGE, LogPosition
 from nodes.core.history.replay import RecoveryError
 from nodes.core.history.step_back import Repair, list_repairs, reserve_name, take_settings_back, take_user_back
 from nodes.core.kinds import CUSTOMER_TRANSFERS, FOLLOW_ONS, GATEWAY_ONLY, MANDATE_ENDINGS, STATUS_CHANGES
@@ -36,7 +36,6 @@ from nodes.core.process_names import GATEWAY
 from nodes.core.roles import Role
 from nodes.core.settlement import Debt
 from nodes.core.users.display_names import DisplayName
-from nodes.core.users.mail import Mail
 from nodes.core.users.registry import (
     DeclaredUser,
     RegistryChange,
@@ -63,6 +62,7 @@ from nodes.storage.copy import current_totals
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.gateway_tables import (
     BANK_TRANSFER,
+    CHAINED,
     CORRECTION,
     PROPOSAL,
     REAL_ACCOUNT,
@@ -389,6 +389,9 @@ class _Histories(NamedTuple):
     result: StepBack
 
 
+_Rule = Callable[[_Histories, str], Awaitable[None]]
+
+
 async def _empty(back: _Histories, table: str) -> None:
     await back.store.commit(GatewayChanges(rows=[RowChange(table, is_cleared=True)]))
 
@@ -412,11 +415,16 @@ async def _take_passwords_back(back: _Histories, table: str) -> None:
     await _copy_user_rows(back, table, if_current)
 
 
-async def _take_files_back(back: _Histories, table: str) -> None:
-    def if_earlier(row: RegisteredFile, _: User) -> RegisteredFile | None:
-        return row if row.registered_at_us <= back.at_us else None
+def _keep_earlier(time_field: str) -> _Rule:
+    """Return the rule that keeps the remaining users' rows, unless their ``time_field`` is later than ``at_us``.
 
-    await _copy_user_rows(back, table, if_earlier)
+    The field must record the row's last change that a thief could exploit.
+    """
+
+    async def rule(back: _Histories, table: str) -> None:
+        await _copy_user_rows(back, table, lambda row, _: row if getattr(row, time_field) <= back.at_us else None)
+
+    return rule
 
 
 async def _take_names_back(back: _Histories, table: str) -> None:
@@ -424,13 +432,6 @@ async def _take_names_back(back: _Histories, table: str) -> None:
         return _erase_later_name(_erase_later_contact(row, back.at_us, back.result), back.at_us, back.result)
 
     await _copy_user_rows(back, table, erase_later)
-
-
-async def _take_mails_back(back: _Histories, table: str) -> None:
-    def if_earlier(row: Mail, _: User) -> Mail | None:
-        return row if row.queued_at_us <= back.at_us else None
-
-    await _copy_user_rows(back, table, if_earlier)
 
 
 async def _take_endpoints_back(back: _Histories, table: str) -> None:
@@ -517,9 +518,8 @@ class Source(Enum):
     """The rows are the backup's, if it has any, or the new database's own. They must allow nothing."""
 
 
-TABLE_RULES: Mapping[str, Source | Callable[[_Histories, str], Awaitable[None]]] = {
-    **dict.fromkeys(("decision", "chain_entry", "peer_checkpoint", "recovery", "resolution"), Source.CHAIN),
-    **dict.fromkeys(("settlement_window", "registry_change", "user_record"), Source.CHAIN),
+TABLE_RULES: Mapping[str, Source | _Rule] = {
+    **dict.fromkeys(("decision", "chain_entry", "peer_checkpoint", *CHAINED), Source.CHAIN),
     **dict.fromkeys(("counters", "totals", "open_authorization", "user_account", "user_identity"), Source.DERIVED),
     **dict.fromkeys(("history", "history_progress", "turnover", "turnover_progress"), Source.DERIVED),
     **dict.fromkeys(("search_index", "ended_request"), Source.DERIVED),
@@ -529,9 +529,9 @@ TABLE_RULES: Mapping[str, Source | Callable[[_Histories, str], Awaitable[None]]]
     # The notes include the secrets of the login providers, which the next start takes from cluster.yaml again.
     **dict.fromkeys(("session", PROPOSAL, "registry_note", "credential_version"), _empty),
     "password": _take_passwords_back,
-    "registered_file": _take_files_back,
+    "registered_file": _keep_earlier("registered_at_us"),
     DISPLAY_NAME: _take_names_back,
-    MAIL: _take_mails_back,
+    MAIL: _keep_earlier("queued_at_us"),
     WEBHOOK_ENDPOINT: _take_endpoints_back,
     **dict.fromkeys((REAL_ACCOUNT, CORRECTION), _keep_if_saved_in_time),
     BANK_TRANSFER: _take_transfers_back,

@@ -20,7 +20,7 @@ from itertools import chain, dropwhile
 from operator import attrgetter, countOf, itemgetter
 from typing import Any, Generic, TypeVar, get_args
 
-from msgspec import DecodeError, Struct, json
+from msgspec import NODEFAULT, DecodeError, Struct, json
 from msgspec.structs import FieldInfo, fields
 
 from nodes.core.history.hash_chain import PeerCheckpoint
@@ -49,6 +49,8 @@ class Columns(Generic[Stored]):
         """For each column that holds a whole field, the path to that field, such as ``transaction.payer``."""
         self._annotations: dict[str, Any] = {}
         """The type of the field in each of those columns."""
+        self._defaults: dict[str, Any] = {}
+        """The value of each column whose field has a default."""
         self._keys: dict[tuple[str, str], Callable[[Stored], IdempotencyKey | None]] = {}
         self._documents: dict[str, Callable[[Stored], Struct | None]] = {}
         """The columns of JSON."""
@@ -68,6 +70,10 @@ class Columns(Generic[Stored]):
     def get(self, record: Stored, columns: Sequence[str]) -> list[Any]:
         """Return the values that ``record`` has in ``columns``."""
         return [self._get_row(record)[self._columns.index(column)] for column in columns]
+
+    def types(self, columns: Sequence[str]) -> list[Any]:
+        """Return the types of the fields in ``columns``."""
+        return [self._annotations[column] for column in columns]
 
     def _rows(self, records: Collection[Stored]) -> tuple[tuple[str, ...], list[Row]]:
         """Return the columns that must be written, and the values of each record in them."""
@@ -99,15 +105,19 @@ class Columns(Generic[Stored]):
         if annotation == IdempotencyKey | None:
             id_, initiator = f"{name}_id", f"{name}_payer"
             self._keys[id_, initiator] = attrgetter(prefix + name)
+            self._defaults[id_] = self._defaults[initiator] = None
             return lambda columns: [
                 None if key == _NO_KEY else key for key in zip(columns[id_], columns[initiator], strict=True)
             ]
         if isinstance(nested := next(iter(get_args(annotation)), None), type) and issubclass(nested, Struct):
             self._documents[name], decode = attrgetter(prefix + name), partial(_decode, json.Decoder(nested))
+            self._defaults[name] = None
             return lambda columns: [None if text is None else decode(text) for text in columns[name]]
         column = self._renamed.get(name, field.encode_name)
         assert column not in self._attributes, f"two fields of {self._name} have the column {column}"
         self._attributes[column], self._annotations[column] = prefix + name, annotation
+        if field.default is not NODEFAULT:
+            self._defaults[column] = field.default
         if members := _members(annotation):
             return lambda columns: map(members.get, columns[column], columns[column])
         return itemgetter(column)

@@ -52,7 +52,7 @@ class RowChange(Record, frozen=True):
     """The records to insert."""
     updated: Sequence[str] = ()
     """The columns to overwrite if an unchained table already has a row with the same key."""
-    deleted: Sequence[str] = ()
+    deleted: Sequence[Any] = ()
     """The keys of the rows to delete, in a table whose key is one column."""
     is_cleared: bool = False
     """Whether to delete all rows. The same commit must not insert any into the table."""

@@ -67,10 +67,6 @@ class PayoutReader:
         """Return the next ``limit`` payouts that have not been erased, in the order of their IDs."""
         return await self._select(PAYOUT, "WHERE NOT is_erased AND id > $1 ORDER BY id LIMIT $2", after, limit)
 
-    async def payouts_after(self, after: str, limit: int) -> list[Payout]:
-        """Return the next ``limit`` payouts of any kind, in the order of their IDs."""
-        return await self._select(PAYOUT, "WHERE id > $1 ORDER BY id LIMIT $2", after, limit)
-
     async def totals(self, run_id: str) -> dict[PayoutState, tuple[int, int]]:
         """Return the number of a run's payouts in each state, and their sum in minor units."""
         rows = await self._query(
@@ -119,10 +115,6 @@ class PayoutReader:
         """Return the next ``limit`` runs, newest first. ``before`` is a ``planned_at_us`` and an ID."""
         clauses = "WHERE (planned_at_us, id) < ($1, $2) ORDER BY planned_at_us DESC, id DESC LIMIT $3"
         return await self._select(PAYOUT_RUN, clauses, *before, limit)
-
-    async def runs_after(self, after: str, limit: int) -> list[PayoutRun]:
-        """Return the next ``limit`` runs, in the order of their IDs."""
-        return await self._select(PAYOUT_RUN, "WHERE id > $1 ORDER BY id LIMIT $2", after, limit)
 
     async def unsealed_runs(self) -> list[PayoutRun]:
         """Return the planned and the started runs, oldest first."""

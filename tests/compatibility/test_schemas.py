@@ -26,6 +26,13 @@ pytestmark = [
 ]
 
 
+def read_gateway(location):
+    with database_at(replace(location, cluster_id=CLUSTER_ID)).read_gateway() as records:
+        decisions = [decision for page in records.decisions() for decision in page]
+        assert (records.count, records.file_errors) == (len(decisions), [])
+        return decisions, {table: sorted(rows, key=repr) for table, rows in records.side_tables.items() if rows}
+
+
 def test_a_recorded_file_has_the_schema_of_a_new_one(recording, node, tmp_path):
     (tmp_path / "node.db").write_bytes(read(recording / f"sqlite/{node}.db.gz"))
     with closing(open_database(tmp_path / "node.db", SCHEMAS[node])) as connection:
@@ -45,7 +52,7 @@ async def test_a_recorded_postgresql_database_has_the_schema_of_a_new_one(record
     recorded = postgres.create_database()
     with psycopg.connect(recorded.url, password=PASSWORD) as connection:
         connection.execute(read(recording / f"postgresql/{node}.sql.gz"))
-    if node == "gateway":  # An audit or a backup reads it before any gateway has migrated it.
-        with database_at(replace(recorded, cluster_id=CLUSTER_ID)).read_gateway() as records:
-            assert records.count == sum(map(len, records.decisions())) > 0
+    before = read_gateway(recorded) if node == "gateway" else None
     assert await dump_schema(recorded) == await dump_schema(postgres.create_database())
+    if before:  # An audit or a backup reads the database before any gateway has migrated it.
+        assert before == read_gateway(recorded)

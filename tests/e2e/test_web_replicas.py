@@ -148,7 +148,7 @@ def test_a_backup_from_another_host_has_the_webhooks_although_a_replica_is_froze
         cluster.run("chaos", "resume", "api")
 
     with database_at(elsewhere / "saved/state/gateway.db").read_gateway() as saved:
-        assert endpoint["secret"] in {each.secret for each in saved.registry.webhook_endpoints}
+        assert endpoint["secret"] in {each.secret for each in saved.side_tables["webhook_endpoint"]}
 
 
 class Browser(httpx.Client):

@@ -94,8 +94,8 @@ def run_banks(folder, monkeypatch):
 
     def run(change):
         @contextmanager
-        def read_running(_, since, *, include_passwords, skipped):
-            assert include_passwords or not since
+        def read_running(_, since, *, for_backup, skipped):
+            assert for_backup or not since
             banks = {bank: folder.database(bank) for bank in BANKS}
             with read_stopped(folder.database("gateway"), banks, since) as (gateway, ledgers):
                 for page in gateway.decisions():  # A value of the wrong type does not survive the wire.

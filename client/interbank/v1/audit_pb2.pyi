@@ -41,6 +41,7 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
     SUMMARIES_AFTER_FIELD_NUMBER: builtins.int
     PAYOUTS_AFTER_FIELD_NUMBER: builtins.int
     CHECK_FROM_FIELD_NUMBER: builtins.int
+    TABLES_FROM_FIELD_NUMBER: builtins.int
     snapshot_number: builtins.int
     """The number of a snapshot that was created with `retain_state`. A bank retains its three most recent such
     snapshots. The gateway ignores this field.
@@ -48,9 +49,7 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
     start: builtins.int
     """The `next_start` of the previous page, or 0 for the first page."""
     include_passwords: builtins.bool
-    """If true, the gateway also returns the users' password hashes, display names and webhook endpoints, which a
-    backup needs, and records the request in its audit log. Banks ignore this field.
-    """
+    """Replaced by `tables_from`. The gateway rejects a request that sets this field with `INVALID_ARGUMENT`."""
     verify_from: builtins.int
     """If this is not 0, the node returns no state. Instead, it verifies the checksums of a few megabytes of its SQLite
     file, starting at this database page. The first database page is number 1.
@@ -65,6 +64,12 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
     users' histories, with its records. Pass an empty value at first, and then each `next_check_from`. Banks ignore
     this field.
     """
+    tables_from: builtins.bytes
+    """If this is set, the gateway returns no state. Instead, `page` is an array of
+    `nodes.storage.gateway_changes.RowChange` with the next rows of the tables that only a backup needs. They include
+    the password hashes, so the gateway records the request in its audit log. Pass an empty value at first, and then
+    each `next_tables_from`. Banks ignore this field.
+    """
     @property
     def summaries_after(self) -> Global___TurnoverKey:
         """If this is set, the gateway returns no state. Instead, `page` is a `nodes.core.history.records.SummaryPage` with the
@@ -73,9 +78,7 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
 
     @property
     def payouts_after(self) -> Global___PayoutKeys:
-        """If this and `include_passwords` are set, the gateway also returns the records of payouts that follow these
-        keys. Banks ignore this field.
-        """
+        """Replaced by `tables_from`, and ignored."""
 
     def __init__(
         self,
@@ -88,16 +91,20 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
         summaries_after: Global___TurnoverKey | None = ...,
         payouts_after: Global___PayoutKeys | None = ...,
         check_from: builtins.bytes | None = ...,
+        tables_from: builtins.bytes | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_check_from", b"_check_from", "check_from", b"check_from", "payouts_after", b"payouts_after", "summaries_after", b"summaries_after"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_check_from", b"_check_from", "check_from", b"check_from", "create", b"create", "include_passwords", b"include_passwords", "payouts_after", b"payouts_after", "snapshot_number", b"snapshot_number", "start", b"start", "summaries_after", b"summaries_after", "verify_from", b"verify_from"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_check_from", b"_check_from", "_tables_from", b"_tables_from", "check_from", b"check_from", "payouts_after", b"payouts_after", "summaries_after", b"summaries_after", "tables_from", b"tables_from"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_check_from", b"_check_from", "_tables_from", b"_tables_from", "check_from", b"check_from", "create", b"create", "include_passwords", b"include_passwords", "payouts_after", b"payouts_after", "snapshot_number", b"snapshot_number", "start", b"start", "summaries_after", b"summaries_after", "tables_from", b"tables_from", "verify_from", b"verify_from"]) -> None: ...
+    @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_check_from", b"_check_from"]) -> typing.Literal["check_from"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_tables_from", b"_tables_from"]) -> typing.Literal["tables_from"] | None: ...
 
 Global___ReadSnapshotRequest: typing_extensions.TypeAlias = ReadSnapshotRequest
 
 @typing.final
 class PayoutKeys(google.protobuf.message.Message):
-    """The keys of the last records of payouts that the earlier pages have returned. Each is empty at first."""
+    """The value of the deprecated field `payouts_after`."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -167,6 +174,7 @@ class ReadSnapshotResponse(google.protobuf.message.Message):
     PROOF_FIELD_NUMBER: builtins.int
     CHECK_ERRORS_FIELD_NUMBER: builtins.int
     NEXT_CHECK_FROM_FIELD_NUMBER: builtins.int
+    NEXT_TABLES_FROM_FIELD_NUMBER: builtins.int
     page: builtins.bytes
     """The page, as a `nodes.audit.service.StatePage` encoded in MessagePack."""
     next_start: builtins.int
@@ -179,6 +187,8 @@ class ReadSnapshotResponse(google.protobuf.message.Message):
     """The bank's newest proof of the gateway's chain head, if the request has set `create`."""
     next_check_from: builtins.bytes
     """The value to pass as `check_from` to continue that check. It is empty if nothing is left to check."""
+    next_tables_from: builtins.bytes
+    """The value to pass as `tables_from` to request the next rows. It is empty if no rows are left."""
     @property
     def created(self) -> interbank.v1.bank_pb2.BankSnapshot:
         """The bank's new snapshot, if the request has set `create`."""
@@ -198,9 +208,10 @@ class ReadSnapshotResponse(google.protobuf.message.Message):
         proof: builtins.bytes = ...,
         check_errors: collections.abc.Iterable[builtins.str] | None = ...,
         next_check_from: builtins.bytes = ...,
+        next_tables_from: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["created", b"created"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["check_errors", b"check_errors", "created", b"created", "damage", b"damage", "next_check_from", b"next_check_from", "next_start", b"next_start", "next_verify_from", b"next_verify_from", "page", b"page", "proof", b"proof"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["check_errors", b"check_errors", "created", b"created", "damage", b"damage", "next_check_from", b"next_check_from", "next_start", b"next_start", "next_tables_from", b"next_tables_from", "next_verify_from", b"next_verify_from", "page", b"page", "proof", b"proof"]) -> None: ...
 
 Global___ReadSnapshotResponse: typing_extensions.TypeAlias = ReadSnapshotResponse
 

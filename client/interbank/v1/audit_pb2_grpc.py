@@ -68,7 +68,7 @@ class AuditServiceServicer(object):
     def ReadSnapshot(self, request, context):
         """Returns a page of the node's state other than its decisions or journal entries. A bank returns its accounts
         and holds as of a snapshot. The gateway returns its current records of contradictions, manual decisions,
-        recoveries, settlement windows, payment files and users.
+        recoveries, settlement windows and users.
 
         The call fails with `ABORTED` if the bank no longer retains the snapshot. Create a new snapshot and start
         again.

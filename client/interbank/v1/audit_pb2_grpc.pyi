@@ -146,7 +146,7 @@ class AuditServiceStub(typing.Generic[_AuditServiceReadSnapshotType, _AuditServi
     ReadSnapshot: _AuditServiceReadSnapshotType
     """Returns a page of the node's state other than its decisions or journal entries. A bank returns its accounts
     and holds as of a snapshot. The gateway returns its current records of contradictions, manual decisions,
-    recoveries, settlement windows, payment files and users.
+    recoveries, settlement windows and users.
 
     The call fails with `ABORTED` if the bank no longer retains the snapshot. Create a new snapshot and start
     again.
@@ -205,7 +205,7 @@ class AuditServiceServicer(metaclass=abc.ABCMeta):
     ) -> typing.Union[interbank.v1.audit_pb2.ReadSnapshotResponse, collections.abc.Awaitable[interbank.v1.audit_pb2.ReadSnapshotResponse]]:
         """Returns a page of the node's state other than its decisions or journal entries. A bank returns its accounts
         and holds as of a snapshot. The gateway returns its current records of contradictions, manual decisions,
-        recoveries, settlement windows, payment files and users.
+        recoveries, settlement windows and users.
 
         The call fails with `ABORTED` if the bank no longer retains the snapshot. Create a new snapshot and start
         again.

@@ -10,24 +10,18 @@ place of an enum.
 import json
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Self, TypeVar
+from typing import Any, Self, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from nodes.core.closed_loop.bank_transfers import BankTransfer
-from nodes.core.closed_loop.payouts import Payout, PayoutDestination, PayoutRun
-from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.heuristic import Resolution
 from nodes.core.history.hash_chain import HASH_BYTES, ChainHead, PeerCheckpoint, genesis_head
 from nodes.core.ledger import Account, Entry, Hold
 from nodes.core.models import Contradiction, Decision, IdempotencyKey, Outcome, Record
 from nodes.core.process_names import GATEWAY
 from nodes.core.settlement import Window
-from nodes.core.users.display_names import DisplayName
-from nodes.core.users.mail import Mail
-from nodes.core.users.registry import RegistryChange, StoredPassword, UserRow, retired_banks
-from nodes.core.users.webhooks import Endpoint, Truncation
+from nodes.core.users.registry import RegistryChange, UserRow, retired_banks
 
 RECORDS_LOST = "nothing: the gateway's records of it were lost"
 """The ``recorded`` text of a `Contradiction` that marks an attempt as needing a heuristic decision.
@@ -185,15 +179,10 @@ class Chain(Struct, frozen=True):
 
 
 class RegistryRecords(Struct, frozen=True):
-    """The contents of the registry. An audit of a running node reads only ``changes`` and ``users``."""
+    """The part of the registry that the hash chain covers."""
 
     changes: Sequence[RegistryChange] = ()
     users: Sequence[UserRow] = ()
-    passwords: Mapping[str, StoredPassword] = {}
-    display_names: Sequence[DisplayName] = ()
-    webhook_endpoints: Sequence[Endpoint] = ()
-    truncations: Sequence[Truncation] = ()
-    mails: Sequence[Mail] = ()
 
 
 class RegisteredFile(Record, frozen=True):
@@ -238,13 +227,11 @@ class GatewayRecords(Struct, frozen=True):
     file_errors: Sequence[str] = ()
     """Descriptions of any damage found in the file from which the records were read."""
     windows: Sequence[Window] = ()
-    files: Sequence[RegisteredFile] = ()
-    bank_transfers: Sequence[BankTransfer] = ()
-    real_accounts: Sequence[RealAccount] = ()
-    corrections: Sequence[Correction] = ()
-    payouts: Sequence[Payout] = ()
-    payout_runs: Sequence[PayoutRun] = ()
-    payout_destinations: Sequence[PayoutDestination] = ()
+    side_tables: Mapping[str, Sequence[Any]] = {}
+    """The rows of each of the `nodes.storage.gateway_tables.SIDE_TABLES`, which no hash chain covers.
+
+    A running gateway sends them only for a backup.
+    """
     position: LogPosition = LogPosition()
     """The database's position in the commit log.
 

@@ -8,7 +8,8 @@ from collections.abc import Collection, Sequence
 from copy import copy
 from typing import Any, Self, get_args
 
-from msgspec import Struct, json
+from msgspec import Struct, json, to_builtins
+from psycopg.sql import Literal
 
 from nodes.core.follow_ons import FollowOns
 from nodes.core.heuristic import Resolution
@@ -62,10 +63,16 @@ class Table(Columns[Stored]):
         self._select = f"SELECT {_quote(self._columns)} FROM {name}"
         self._inserts = {each: self._insert_statement(each) for each in (self._columns, self._common_columns)}
 
-    def without_column(self, column: str, default: str) -> Self:
-        """Return a reader of this table in an older schema that lacks ``column``. ``default`` is SQL."""
+    def with_columns(self, present: Collection[str]) -> Self:
+        """Return a reader of this table in an older schema. A column that is not ``present`` has its default."""
+        selected = []
+        for column in self._columns:
+            if column in present or column not in self._defaults:
+                selected.append(_quote([column]))
+            else:
+                selected.append(Literal(to_builtins(self._defaults[column], builtin_types=[bytes])).as_string())
         older = copy(self)
-        older._select = self._select.replace(_quote([column]), default)
+        older._select = f"SELECT {', '.join(selected)} FROM {self._name}"
         return older
 
     def _insert_statement(self, columns: Sequence[str]) -> str:
@@ -80,6 +87,12 @@ class Table(Columns[Stored]):
         arrays = map(array, zip(*rows, strict=True), map(self._types.__getitem__, columns))
         return f"{self._inserts[columns]} {on_conflict}", list(arrays)
 
+    def delete(self, column: str, values: Collection[Any]) -> Write:
+        """Return the write that deletes the records whose ``column`` equals one of the ``values``."""
+        kind = self._types[column]
+        condition = f'"{column}" = ANY (?::{kind}[])'  # Without quotes, `user` would be the database's role.
+        return f"DELETE FROM {self._name} USING fence WHERE {condition}", [array(values, kind)]
+
     async def select(self, connection: Connection, clauses: str, *parameters: Any) -> list[Stored]:
         """Return the records that ``clauses``, such as ``WHERE ... ORDER BY ...``, select."""
         return self._records(await connection.execute(f"{self._select} {clauses}", *parameters))
@@ -89,7 +102,7 @@ class Table(Columns[Stored]):
         if not values:
             return []
         kind = self._types[column]
-        return await self.select(connection, f"WHERE {column} = ANY ($1::{kind}[])", array(values, kind))
+        return await self.select(connection, f'WHERE "{column}" = ANY ($1::{kind}[])', array(values, kind))
 
     async def select_range(self, connection: Connection, after: int, until: int) -> list[Stored]:
         """Return the records with sequences in (after, until], oldest first."""

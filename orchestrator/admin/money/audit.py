@@ -118,7 +118,7 @@ def read_running(
     config: ClusterConfig,
     since: AuditCheckpoint | None = None,
     *,
-    include_passwords: bool = False,
+    for_backup: bool = False,
     skipped: Mapping[str, str] = {},
 ) -> Iterator[tuple[GatewayRecords, list[BankRecords]]]:
     """Yield the records of all nodes as of one snapshot, or only those that follow the checkpoint ``since``.
@@ -130,7 +130,7 @@ def read_running(
         banks = {name: stack.enter_context(connect_bank(config, name)) for name in config.banks}
         with _matching(since) as after:
             records = stack.enter_context(
-                read_snapshot(gateway, banks, after, include_passwords=include_passwords, skipped=skipped)
+                read_snapshot(gateway, banks, after, for_backup=for_backup, skipped=skipped)
             )
         _require_same_banks(since, *records)
         yield records

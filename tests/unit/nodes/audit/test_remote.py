@@ -5,19 +5,19 @@ from msgspec.msgpack import encode
 from msgspec.structs import asdict, replace
 
 from interbank.deadlines import deadlines
-from interbank.errors import NotFound, SnapshotExpired, Unavailable
+from interbank.errors import Internal, NotFound, SnapshotExpired, Unavailable
 from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import bank_pb2, operator_pb2
 from nodes.audit.checks import audit
 from nodes.audit.remote import read_snapshot
 from nodes.audit.service import StatePage
-from nodes.core.closed_loop.payouts import Payout
 from nodes.core.heuristic import Resolution
 from nodes.core.history.hash_chain import ChainHead, ChainPage, PeerCheckpoint
-from nodes.core.history.records import Recovery, RegisteredFile
+from nodes.core.history.records import Recovery
 from nodes.core.ledger import Account, Entry
 from nodes.core.models import Outcome, Reason
 from nodes.core.settlement import Window
+from nodes.storage.gateway_changes import RowChange
 
 ENTRY = Entry(bytes(16), "alice", 1, 1, Outcome.COMMITTED, Reason.NONE, 7, "alice", "bob", 5, "INR")
 
@@ -86,24 +86,15 @@ def test_a_window_that_was_recorded_after_the_snapshot_is_left_out():
         assert (records.windows, records.chain.actions) == (windows[:1], [(1, windows[0].action)])
 
 
-def test_the_registered_files_of_every_page_are_read():
-    files = [RegisteredFile("alice", name, bytes(32)) for name in "ab"]
-    gateway = FakeNode(read_state=lambda request: state_of(1 - request.start, files=[files[request.start]]))
-    with read_snapshot(gateway, {"SBI": FakeNode()}) as (records, _):
-        assert records.files == files
-
-
-def test_each_page_of_payouts_continues_after_the_last_one_that_was_read():
-    payouts = [Payout(key, "run", "alice", "SBI", 5, 1) for key in "abc"]
-
+@pytest.mark.parametrize("page", [StatePage(), [RowChange("of_a_later_release")]], ids=["earlier", "later"])
+def test_no_backup_is_taken_of_a_gateway_whose_tables_cannot_all_be_read(page):
     def read_state(request):
-        if not request.HasField("payouts_after"):
-            return state_of()
-        page = [payout for payout in payouts if payout.id > request.payouts_after.payout_id][:1]
-        return state_of(len(page), payouts=page)
+        return pb.ReadSnapshotResponse(page=encode(page)) if request.HasField("tables_from") else state_of()
 
-    with read_snapshot(FakeNode(read_state=read_state), {"SBI": FakeNode()}) as (records, _):
-        assert records.payouts == payouts
+    gateway = FakeNode(read_state=read_state)
+    with pytest.raises(Internal, match="release"), read_snapshot(gateway, {"SBI": FakeNode()}, for_backup=True):
+        pass
+    assert find_absent(gateway, FakeNode()) == []
 
 
 def audit_bank_that_sends(page):

@@ -21,13 +21,14 @@ from nodes.audit.service import (
 )
 from nodes.core.closed_loop.payouts import Payout
 from nodes.core.history.hash_chain import ChainHead, ChainPage, PeerCheckpoint
-from nodes.core.history.records import RECORDS_PAGE, RegisteredFile, StoredPassword
+from nodes.core.history.records import RECORDS_PAGE
 from nodes.core.ledger import Hold
-from nodes.core.models import Contradiction
 from nodes.core.settlement import Window
+from nodes.core.users.registry import StoredPassword
+from nodes.core.users.webhooks import Endpoint
 from nodes.rpc.errors import RpcError
-from nodes.storage.gateway_changes import GatewayChanges
-from nodes.storage.gateway_tables import save_payouts
+from nodes.storage.gateway_changes import GatewayChanges, RowChange
+from nodes.storage.gateway_tables import delete_payouts, save_endpoints, save_payouts, with_types
 from nodes.storage.registry_tables import RegistryWrites
 from nodes.storage.sqlite.tables import DECISION
 from tests.support.databases import make_gateway_store
@@ -41,10 +42,10 @@ def caller(monkeypatch):
     return caller
 
 
-def query_of(registry=None, **results):
-    """Return an engine's ``query``, on a store whose methods have these results, with the registry of another."""
+def query_of(**results):
+    """Return an engine's ``query``, on a store whose methods have these results, and whose tables are empty."""
     store = Mock(**{name: AsyncMock(return_value=result) for name, result in results.items()})
-    real = registry or make_gateway_store()
+    real = make_gateway_store()
     store.registry, store.tables = real.registry, real.tables
     return lambda function: function(SimpleNamespace(store=store))
 
@@ -104,51 +105,69 @@ async def test_holds_are_paged():
     assert [page.holds for page in pages] == [[hold] * RECORDS_PAGE, [hold]]
 
 
-@pytest.mark.parametrize("is_requested", [False, True])
-async def test_password_hashes_are_returned_only_on_request_which_is_logged(caller, is_requested):
-    passwords = {f"user{number}": StoredPassword("new") for number in range(RECORDS_PAGE + 1)}
-    found, log = [Contradiction(bytes(16), "alice", 1, "a", "b")], Mock()
-    store = make_gateway_store()
-    await store.commit(GatewayChanges(registry=RegistryWrites(passwords=passwords)))
-    query = query_of(
-        store,
-        contradictions=found,
-        resolutions=[],
-        recoveries=[],
-        windows=[],
-        read_files=[],
-    )
-    pages = await read_pages(GatewayAuditService(query, log), include_passwords=is_requested)
-    returned = {user: each for page in pages for user, each in page.passwords.items()}
-    assert returned == (passwords if is_requested else {})
-    assert [each for page in pages for each in page.contradictions] == found
-    logged = {call.args for call in log.record.call_args_list}
-    assert logged == ({(caller, "read-password-hashes")} if is_requested else set())
+def service_of(store, log=None):
+    return GatewayAuditService(lambda read: read(SimpleNamespace(store=store)), log or Mock())
 
 
-async def test_registered_files_are_paged():
-    files = [RegisteredFile("alice", str(number), bytes(32)) for number in range(RECORDS_PAGE + 1)]
-    store = Mock(
-        **dict.fromkeys(("contradictions", "resolutions", "recoveries", "windows"), AsyncMock(return_value=[]))
-    )
-    store.registry = make_gateway_store().registry
-    store.read_files = AsyncMock(side_effect=lambda offset, limit: files[offset : offset + limit])
-    pages = await read_pages(GatewayAuditService(lambda read: read(SimpleNamespace(store=store)), Mock()))
-    assert [each for page in pages for each in page.files] == files
+async def read_table(service, table, cursor=b""):
+    """Return the next rows of one side table, and the response."""
+    response = await service.ReadSnapshot(pb.ReadSnapshotRequest(tables_from=cursor), None)
+    [change] = [change for change in msgpack.decode(response.page, type=list[RowChange]) if change.table == table]
+    return with_types([change])[0].rows, response
 
 
-@pytest.mark.parametrize("is_backup", [True, False])
-async def test_payouts_are_returned_only_for_a_backup(is_backup):
-    store = make_gateway_store()
-    await store.commit(save_payouts(Payout(key, "run", "alice", "SBI", 5, 1) for key in "ab"))
-    service = GatewayAuditService(lambda read: read(SimpleNamespace(store=store)), Mock())
-    [page] = await read_pages(service, include_passwords=is_backup, payouts_after={"payout_id": "a"})
-    assert [payout.id for payout in page.payouts] == ["b"] * is_backup
+async def test_password_hashes_are_returned_only_for_a_backup_which_is_logged(caller):
+    store, log = make_gateway_store(), Mock()
+    await store.commit(GatewayChanges(registry=RegistryWrites(passwords={"alice": StoredPassword("secret")})))
+    assert b"secret" not in (await service_of(store, log).ReadSnapshot(pb.ReadSnapshotRequest(), None)).page
+    log.record.assert_not_called()
+    [row], _ = await read_table(service_of(store, log), "password")
+    assert row.password == StoredPassword("secret")
+    log.record.assert_called_once_with(caller, "read-password-hashes")
+
+
+async def test_no_row_is_skipped_when_an_earlier_one_is_deleted_between_two_pages(monkeypatch):
+    monkeypatch.setattr("nodes.audit.service.RECORDS_PAGE", 2)
+    service = service_of(store := make_gateway_store())
+    await store.commit(save_payouts(Payout(key, "run", "alice", "SBI", 5, 1) for key in "abc"))
+    first, response = await read_table(service, "payout")
+    await store.commit(delete_payouts(["a"]))
+    second, response = await read_table(service, "payout", response.next_tables_from)
+    assert ([payout.id for payout in (*first, *second)], response.next_tables_from) == (["a", "b", "c"], b"")
+
+
+async def test_long_rows_are_sent_in_pages_that_fit_in_a_message(monkeypatch):
+    monkeypatch.setattr("nodes.audit.service._PAGE_BYTES_MAX", 5000)
+    service = service_of(store := make_gateway_store())
+    await store.commit(save_endpoints(saved := [Endpoint(key, "alice", "x" * 1000) for key in "abcdefghi"]))
+    found, cursor = [], b""
+    while cursor or not found:
+        rows, response = await read_table(service, "webhook_endpoint", cursor)
+        assert response.ByteSize() <= 5000
+        found, cursor = found + rows, response.next_tables_from
+    assert found == saved
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"include_passwords": True},
+        {"tables_from": b"\xc1"},
+        {"tables_from": msgpack.encode({"session": ["a"]})},
+        *({"tables_from": msgpack.encode({"payout": key})} for key in (["\0"], [5], [b"a"], [None], ["a", "b"])),
+        *({"tables_from": msgpack.encode({"truncation": key})} for key in (["5"], [2**63], [True], [[5]])),
+    ],
+    ids=str,
+)
+async def test_a_bad_request_for_the_side_tables_never_reaches_the_database(fields):
+    with pytest.raises(RpcError, match="tables_from") as raised:
+        await GatewayAuditService(pytest.fail, Mock()).ReadSnapshot(pb.ReadSnapshotRequest(**fields), None)
+    assert raised.value.code is grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_windows_are_paged():
     windows = [Window(number, 0, 0, {}, 0) for number in range(250)]
-    query = query_of(contradictions=[], resolutions=[], recoveries=[], windows=windows, read_files=[])
+    query = query_of(contradictions=[], resolutions=[], recoveries=[], windows=windows)
     pages = await read_pages(GatewayAuditService(query, Mock()))
     assert (len(pages), [each for page in pages for each in page.windows]) == (3, windows)
 

@@ -10,10 +10,11 @@ from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Decided, IdempotencyConflict, RecordConflict, Request
 from nodes.core.heuristic import Resolution
 from nodes.core.history.hash_chain import ChainHead, HashChain, PeerCheckpoint
-from nodes.core.history.records import ClientReceipt, StoredPassword
+from nodes.core.history.records import ClientReceipt
 from nodes.core.history.replay import RecoveryError
 from nodes.core.ledger import LedgerChanges
 from nodes.core.models import AttemptKey, Contradiction, DecisionMessage, Outcome, Prepare, Reason, Transaction
+from nodes.core.users.registry import StoredPassword
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.gateway.batch import begin_epoch
 from nodes.storage.errors import DatabaseError

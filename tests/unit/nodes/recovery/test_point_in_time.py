@@ -374,7 +374,7 @@ def test_later_revocations_and_the_second_approver_stay_but_a_later_payment_file
         tried = charge(nodes, revoked, 1), approval(asked), charge(nodes, kept, 1)
         assert [reason_of(nodes.submit(attempt)) is Reason.NONE for attempt in tried] == [False, False, True]
         assert run_without_loop(nodes.gateway.store.registry.newest_banks()).second_approver
-        assert run_without_loop(nodes.gateway.store.read_files(0, 9)) == files[:1]
+        assert run_without_loop(nodes.gateway.store.tables.read_page("registered_file")) == files[:1]
 
 
 @pytest.mark.usefixtures("paid")

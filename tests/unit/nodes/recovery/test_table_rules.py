@@ -14,10 +14,12 @@ from tests.support.recovery_site import site as site
 
 HOUR_US = 3600 * 1_000_000
 FORGED = {"TEXT": "forged", "BLOB": b"forged".ljust(32), "INTEGER": 2 * HOUR_US, "REAL": 7200.0}
-PLAUSIBLE = {"user": "alice", "grant": b"", "provisional": 0, "currency": "INR"}
+PLAUSIBLE = {"user": "alice", "grant": b"", "provisional": 0, "currency": "INR", "dismissals": ""}
 # A payout run that may have reached the bank is kept on purpose (test_payouts.py), so this one is only started.
 PLAUSIBLE |= {"source": 1, "sealed_at_us": 0, "withdrawal_id": ""}
 PLAUSIBLE |= dict.fromkeys(("left_out", "resolution", "pending_resolution"), 0)
+# A later payout destination loses its IBAN and its holder, but it stays to show who has changed it.
+PLAUSIBLE |= {"set_by": "eve", "bank": "SBI"}
 
 
 def test_every_table_of_both_databases_has_a_rule():

@@ -26,7 +26,7 @@ from nodes.core.history.hash_chain import (
     extend_chain,
     genesis_head,
 )
-from nodes.core.history.records import Recovery, RegisteredFile, StoredPassword
+from nodes.core.history.records import Recovery, RegisteredFile
 from nodes.core.ledger import BALANCE_MAX, Account, AccountStatus, Entry, Hold, LedgerChanges
 from nodes.core.mandates import revocation_of, termination_of
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, AttemptKey, Contradiction, Decision, Kind, Outcome, Reason
@@ -44,6 +44,7 @@ from nodes.core.users.registry import (
     Merchant,
     ProviderIdentity,
     RegistryChange,
+    StoredPassword,
     new_user,
 )
 from nodes.storage import database_at, turnover
@@ -54,7 +55,7 @@ from nodes.storage.gateway_tables import with_serial
 from nodes.storage.interface import Counters
 from nodes.storage.postgres import lease
 from nodes.storage.registry_change import erase_departed, erase_display_names, store_registry_change
-from nodes.storage.registry_tables import RegistryWrites
+from nodes.storage.registry_tables import PasswordRow, RegistryWrites
 from nodes.storage.summaries import TurnoverKey
 from nodes.storage.summary_check import WRONG_TOTALS, check_summaries
 from nodes.storage.turnover import DAY_US
@@ -511,7 +512,9 @@ async def test_the_first_hash_of_a_file_is_kept_for_each_user_and_name(gateway):
     store = await gateway.restart()
     found = [await store.find_file(user, FILE.name) for user in ("alice", "bob", "eve")]
     assert found == [FILE, of_bob, None]
-    assert [await store.read_files(offset, 2) for offset in (0, 2, END)] == [[FILE, other], [of_bob], []]
+    starts = (), (other.user, other.name), (of_bob.user, of_bob.name)
+    pages = [await store.tables.read_page("registered_file", after, 2) for after in starts]
+    assert pages == [[FILE, other], [of_bob], []]
 
 
 # -- kinds of transaction -------------------------------------------------------
@@ -1057,15 +1060,13 @@ async def test_a_copy_of_the_gateway_has_the_same_records_and_serves(gateway, ne
         with copy.database.read_gateway() as copied:
             assert (flat(copied.decisions), chain_of(copied)) == (flat(original.decisions), chain_of(original))
             assert (copied.epoch, copied.contradictions, copied.recoveries) == (1, [CONTRADICTION], [recovery])
-            assert (copied.resolutions, copied.registry.passwords) == (
-                [replace(RESOLVED, entry=8)],
-                {"alice": override},
-            )
+            assert copied.resolutions == [replace(RESOLVED, entry=8)]
+            assert copied.side_tables["password"] == [PasswordRow("alice", override)]
             assert not copied.file_errors
     assert await (await copy.restart()).history("bob", END, 5) == [decision(2)]
     assert await copy.store.counters() == Counters(1, 1)
     assert await copy.store.windows() == [window]
-    assert await copy.store.read_files(0, 5) == [FILE]
+    assert await copy.store.tables.read_page("registered_file") == [FILE]
     totals = await copy.store.totals()
     assert (totals.sequence, totals.spent, totals.day_ends_at_us) == (2, {"alice": 100}, 66_600_000_000)
 
@@ -1215,7 +1216,8 @@ async def test_the_audit_finds_an_altered_record_of_a_user(gateway, tamper, stat
     await gateway.stop()
     tamper(gateway.database, statement)
     with gateway.database.read_gateway() as records:
-        [found] = audit(records, []).findings
+        # The index of the accounts may then differ from the records too, which is a finding about the file.
+        [found] = [finding for finding in audit(records, []).findings if finding.check != "file"]
     assert finding in found.message
 
 
@@ -1341,7 +1343,10 @@ async def test_a_snapshot_and_a_copy_have_every_page(gateway, new_database, star
     with gateway.database.read_gateway() as records:
         await copy_gateway(records, copy.store)
     store = await copy.restart()
-    assert (await store.read_decisions(0, END), await store.read_files(0, 9)) == (decisions, files)
+    assert (await store.read_decisions(0, END), await store.tables.read_page("registered_file")) == (
+        decisions,
+        files,
+    )
     assert (await store.registry.read_users("", 9), await store.registry.read_passwords(0, 9)) == (
         users,
         passwords,

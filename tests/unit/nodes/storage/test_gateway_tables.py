@@ -1,6 +1,5 @@
-"""The commit log covers a table only if it is listed, so no table may be forgotten."""
+"""The readers of the gateway's tables. test_declared_tables.py has what holds for every table."""
 
-import apsw
 import pytest
 from msgspec import ValidationError
 from msgspec.structs import replace
@@ -13,23 +12,8 @@ from nodes.core.users.mail import Mail, MailKind, MailState, new_mail
 from nodes.storage import database_at
 from nodes.storage.copy import copy_gateway
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
-from nodes.storage.gateway_tables import TABLES, save_bank_transfers, save_payouts, with_serial, with_types
+from nodes.storage.gateway_tables import save_bank_transfers, save_payouts, with_serial, with_types
 from nodes.storage.registry_tables import RegistryWrites
-from nodes.storage.sqlite import migrate
-
-THE_CHAIN = {"decision", "chain_entry", "peer_checkpoint"}
-DERIVED = {"epoch", "counters", "history", "history_progress", "open_authorization", "totals"}
-DERIVED |= {"turnover", "turnover_progress"}
-DERIVED |= {"search_index", "search_secret", "ended_request"}
-"""A replay computes these from the decisions."""
-REGISTERED_AGAIN = {"bank"}
-
-
-def test_every_table_is_in_the_commit_log_or_derives_from_it():
-    connection = apsw.Connection(":memory:")
-    migrate(connection, "gateway")
-    names = {name for (name,) in connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")}
-    assert names == TABLES.keys() | THE_CHAIN | DERIVED | REGISTERED_AGAIN
 
 
 @pytest.mark.parametrize(
@@ -44,9 +28,7 @@ def test_a_log_cannot_name_its_own_tables_or_columns(change):
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 async def test_a_real_account_is_stored_and_is_read_for_a_backup(kind, request, tmp_path):
     postgres = request.getfixturevalue("postgres") if kind == "postgres" else None
-    database = database_at(
-        location := postgres.create_database("gateway") if postgres else tmp_path / "gateway.db"
-    )
+    database = database_at(postgres.create_database("gateway") if postgres else tmp_path / "gateway.db")
     [legacy] = derive_legacy_records([StatementEntry("2027-01-05", 20, "EUR")], "DE1", "UNI", "EUR")
     new = replace(legacy, id="z", booking_date="2027-01-06", text_digest="", is_counted=True)
     new = replace(new, credited_sequence=2**40, disposition=Disposition.SENT_BACK, reversal_date="2027-01-07")
@@ -59,18 +41,7 @@ async def test_a_real_account_is_stored_and_is_read_for_a_backup(kind, request, 
         assert await store.tables.real_accounts.load("DE1") == account
         assert await store.tables.real_accounts.corrections("DE1") == [correction]
     with database.read_gateway() as records:
-        assert {*records.bank_transfers} == {legacy, new}
-        assert (records.real_accounts, records.corrections) == ([account], [correction])
-    if postgres:  # Its reader also reads the schemas of releases 3.2 and 3.1, without migrating them.
-        postgres.sql("ALTER TABLE real_account DROP sequence_number, DROP numbered_through", location)
-        postgres.sql("ALTER TABLE bank_transfer DROP batch_id", location)
-        with database.read_gateway() as records:
-            assert ({*records.bank_transfers}, records.real_accounts) == ({legacy, new}, [account])
-        later = "is_counted", "credited_sequence", "disposition", "reversal_date", "credit_id"
-        drops = ", ".join(f"DROP {column}" for column in later)
-        postgres.sql(f"DROP TABLE real_account, correction; ALTER TABLE bank_transfer {drops}", location)
-        with database.read_gateway() as records:
-            assert (legacy in records.bank_transfers, records.real_accounts) == (True, ())
+        assert {*records.side_tables["bank_transfer"]} == {legacy, new}
 
 
 @pytest.mark.slow
@@ -96,11 +67,7 @@ async def test_payouts_are_found_and_copied_and_leave_no_iban_in_the_recent_comm
         async with await (copy := database_at(tmp_path / "copy.db")).open_gateway() as store:
             await copy_gateway(records, store)
     with copy.read_gateway() as records:
-        assert (records.payouts, records.payout_runs, records.payout_destinations) == (
-            [payout],
-            [run],
-            [destination],
-        )
+        assert records.side_tables["payout"] == [payout]
 
 
 @pytest.mark.slow

@@ -299,8 +299,8 @@ async def test_a_migration_runs_once_and_completely_or_not_at_all(postgres, gate
     add = "ALTER TABLE decision ADD COLUMN later text;"
     file.write_text(f"{add} PERFORM 1 / 0;")
     assert "division by zero" in await refusal(gateway.location)
-    with pytest.raises(SchemaVersionError, match="older schema"), gateway.read_gateway():
-        pass
+    with gateway.read_gateway() as records:
+        assert records.count == 3
     file.write_text(f"{add} PERFORM pg_sleep(0.2);")
     for follower in await asyncio.gather(*(gateway.follow(GATEWAY) for _ in range(3))):
         await follower.close()

@@ -8,10 +8,10 @@ import psycopg
 import pytest
 
 from nodes.core.history.hash_chain import ChainPage
-from nodes.core.history.records import StoredPassword
 from nodes.core.ledger import Account, LedgerChanges
 from nodes.core.process_names import GATEWAY
 from nodes.core.replication.lease import Offer
+from nodes.core.users.registry import StoredPassword
 from nodes.storage import database_at
 from nodes.storage.errors import DatabaseError, DatabaseInUse, DatabaseUnavailable, LeaseLost
 from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges

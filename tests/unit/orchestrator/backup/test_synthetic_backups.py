@@ -17,8 +17,8 @@ from nodes.common.errors import CommandError
 from nodes.common.location import MANIFEST
 from nodes.core.follow_ons import refund_of
 from nodes.core.history.hash_chain import HashChain
-from nodes.core.history.records import StoredPassword
 from nodes.core.ledger import LedgerChanges
+from nodes.core.users.registry import StoredPassword
 from nodes.storage import database_at
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.registry_tables import RegistryWrites

@@ -65,7 +65,7 @@ class Office(Passkeys):
         return (await self.gateway.users())[name]
 
     async def stored(self):
-        return await self.gateway.engine.query(lambda state: state.store.tables.mail.read_rows(0, 100))
+        return await self.gateway.engine.query(lambda state: state.store.tables.read_page("mail"))
 
 
 @pytest.fixture

@@ -43,7 +43,7 @@ async def invite(gateway, name, **fields):
 
 
 async def states(gateway):
-    mails = await gateway.engine.query(lambda state: state.store.tables.mail.read_rows(0, 100))
+    mails = await gateway.engine.query(lambda state: state.store.tables.read_page("mail"))
     return [mail.state for mail in mails]
 
 
