@@ -1295,7 +1295,6 @@ def test_only_a_cashiers_transfer_to_a_person_is_a_top_up(cluster, desk, trader,
     for payer, payee, is_top_up in (
         (cashier, f"{newcomer}@ICICI", True),
         (cashier, "bob@HDFC", True),  # The next member in the queue brings the same amount.
-        (cashier, "shop@HDFC", False),
         (cashier, f"{name}@HDFC", False),
         (trader[2], f"{newcomer}@ICICI", False),
         (visit("alice"), f"{newcomer}@ICICI", False),
@@ -1304,6 +1303,9 @@ def test_only_a_cashiers_transfer_to_a_person_is_a_top_up(cluster, desk, trader,
         receipt = page.form(amount="5").submit()
         assert (page.texts(".approval button") == ["Top up"], state(receipt)) == (is_top_up, "receipt")
         assert receipt.attribute("a.primary", "href") == ("/account/desk" if is_top_up else "/account")
+    at_stall = open_transfer(cashier, "shop@HDFC")
+    assert at_stall.texts(".approval button") == ["Pay"]
+    assert state(at_stall.form(amount="5").submit()) == "form"  # A float cannot pay a stall.
 
 
 def test_a_receipt_whose_balance_cannot_be_read_is_still_a_receipt(cluster, newcomer):
