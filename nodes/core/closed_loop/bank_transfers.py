@@ -282,7 +282,7 @@ def pair_entries(stated: Sequence[BankTransfer], recorded: Iterable[BankTransfer
     ranked = sorted(recorded, key=lambda it: (not it.is_counted, it.is_possible_duplicate, it.is_dismissed, it.id))
     if not ranked:
         return list(stated)
-    left, known = {transfer.id: transfer for transfer in ranked}, dict[int, BankTransfer]()
+    left, known = {transfer.id: transfer for transfer in _counted_first(stated, ranked)}, dict[int, BankTransfer]()
 
     def pair_by(trait: Callable[[BankTransfer], object]) -> list[BankTransfer]:
         candidates, paired = defaultdict[object, deque[str]](deque), []
@@ -316,6 +316,18 @@ def pair_entries(stated: Sequence[BankTransfer], recorded: Iterable[BankTransfer
         _update(known[index], transfer) if index in known else transfer
         for index, transfer in enumerate(doubt_equals(stated, guessed))
     ]
+
+
+def _counted_first(stated: Sequence[BankTransfer], ranked: Sequence[BankTransfer]) -> Iterator[BankTransfer]:
+    """Leave out each record that is not counted, if it could only take the place of an equal one that is."""
+    wanted, counted = Counter(map(key_of, stated)), Counter(key_of(it) for it in ranked if it.is_counted)
+    for record in ranked:
+        key = key_of(record)
+        if record.is_counted or record.text_digest or not counted[key]:
+            yield record
+        elif wanted[key] > counted[key]:
+            wanted[key] -= 1
+            yield record
 
 
 def _update(record: BankTransfer, stated: BankTransfer) -> BankTransfer:

@@ -337,6 +337,13 @@ def test_daily_files_in_any_order_record_each_top_up_and_credit_only_those_since
     assert account.account.balance_minor == 70
 
 
+def test_an_entry_from_before_a_start_in_mid_day_does_not_take_the_place_of_an_equal_counted_one():
+    account, morning, afternoon = Account(), replace(A, bank_reference="1"), replace(A, bank_reference="2")
+    account.upload(part(20, A, B))
+    assert account.upload(part(0, morning, afternoon, B)) == "KDK"
+    assert account.upload(part(20, afternoon, B, C8)) == "KKN"
+
+
 # -- skipped days ---------------------------------------------------------------
 
 
