@@ -38,6 +38,7 @@ from interbank.v1 import (
     settlement_pb2_grpc,
 )
 from nodes.core.validation import INQUIRY_MAX, ProtocolError, parse_payment_id
+from nodes.rpc.calls import PagedRequest, Response, UnaryRequest, bind_method, request_next_page
 from nodes.wire.validation import validate_attempts, validate_holds, validate_reconciliation
 from orchestrator.config.paths import ClusterFolder, require_certificates
 from orchestrator.config.topology import ClusterConfig, Member
@@ -88,6 +89,21 @@ class AdminClient(Connection):
                 return super()._call(get_method, request, **options)
             time.sleep(pause_s)
         return super()._call(get_method, request, **options)
+
+    def call(self, request: UnaryRequest[Response], timeout_s: float | None = None) -> Response:
+        """Call the RPC that takes ``request``. The default timeout suits a query, or a change without a bank."""
+        response: Response = self._call(
+            lambda: bind_method(self._channel, type(request)), request, timeout=timeout_s
+        )
+        return response
+
+    def pages(self, request: PagedRequest[Response], timeout_s: float | None = None) -> Iterator[Response]:
+        """Yield each page of a list, with one `call` for each."""
+        following: PagedRequest[Response] | None = request
+        while following is not None:
+            page = self.call(following, timeout_s)
+            following = request_next_page(following, page)
+            yield page
 
     # -- any node ---------------------------------------------------------------
 

@@ -62,6 +62,7 @@ class ChangeAccountRequest(google.protobuf.message.Message):
     """True if a deposit or a withdrawal is paid in cash, so that the reconciliation expects that cash in the office.
     A retry that adds this mark returns the first outcome, and does not add the mark.
     """
+    def _unary_response(self) -> ChangeAccountResponse: ...
     def __init__(
         self,
         *,
@@ -135,6 +136,7 @@ class VoidAuthorizationRequest(google.protobuf.message.Message):
     """The user name of the authorization's payer. Optional. If it is set, only an authorization from this payer
     matches.
     """
+    def _unary_response(self) -> VoidAuthorizationResponse: ...
     def __init__(
         self,
         *,
@@ -206,6 +208,7 @@ class ReversePaymentRequest(google.protobuf.message.Message):
     """
     amount_minor: builtins.int
     """The amount to return, in minor units (paise for INR). The default is everything that has not been refunded."""
+    def _unary_response(self) -> ReversePaymentResponse: ...
     def __init__(
         self,
         *,
@@ -277,6 +280,8 @@ class ListAccountsRequest(google.protobuf.message.Message):
     """
     page_token: builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
+    def _unary_response(self) -> ListAccountsResponse: ...
+    def _paged_response(self) -> ListAccountsResponse: ...
     def __init__(
         self,
         *,

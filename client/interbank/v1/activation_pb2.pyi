@@ -31,6 +31,7 @@ class RequestLinkRequest(google.protobuf.message.Message):
     """The member's email address or user name. Case is ignored."""
     language: builtins.str
     """The language of the page, as a tag such as `de`, in which the mail is written. Optional."""
+    def _unary_response(self) -> RequestLinkResponse: ...
     def __init__(
         self,
         *,
@@ -107,6 +108,7 @@ class CheckActivationRequest(google.protobuf.message.Message):
     """The origin of the web page, such as `https://pay.example.org`. Set it to receive `passkey_options`. The call
     fails with `FAILED_PRECONDITION` if passkeys do not work at this origin.
     """
+    def _unary_response(self) -> CheckActivationResponse: ...
     def __init__(
         self,
         *,
@@ -205,6 +207,7 @@ class ActivateRequest(google.protobuf.message.Message):
     """
     language: builtins.str
     """The language of the page, as a tag such as `de`, in which the user's later mails are written. Optional."""
+    def _unary_response(self) -> ActivateResponse: ...
     def __init__(
         self,
         *,

@@ -595,6 +595,7 @@ class ApplyUsersRequest(google.protobuf.message.Message):
         make any other change. A page makes at most 1,500 changes.
         """
 
+    def _unary_response(self) -> ApplyUsersResponse: ...
     def __init__(
         self,
         *,
@@ -787,6 +788,7 @@ class CheckProviderRequest(google.protobuf.message.Message):
     def redirect_uris(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """Up to 8 redirect URIs to test. At least one of them should be registered at the provider."""
 
+    def _unary_response(self) -> CheckProviderResponse: ...
     def __init__(
         self,
         *,
@@ -899,6 +901,7 @@ class ApplyBanksRequest(google.protobuf.message.Message):
         changes, its users can no longer log in and their sessions are revoked.
         """
 
+    def _unary_response(self) -> ApplyBanksResponse: ...
     def __init__(
         self,
         *,
@@ -1055,6 +1058,7 @@ class AddUserRequest(google.protobuf.message.Message):
     def merchant(self) -> Global___Merchant:
         """Registers the new user as a merchant. Optional. Only a customer can be a merchant."""
 
+    def _unary_response(self) -> AddUserResponse: ...
     def __init__(
         self,
         *,
@@ -1223,6 +1227,7 @@ class ChangeUserRequest(google.protobuf.message.Message):
         Any other user keeps them.
         """
 
+    def _unary_response(self) -> ChangeUserResponse: ...
     def __init__(
         self,
         *,
@@ -1333,6 +1338,7 @@ class SecureUserRequest(google.protobuf.message.Message):
     """
     operator_password: builtins.str
     """With `invite`, the password of the operator who makes this change (see `AddUserRequest`)."""
+    def _unary_response(self) -> SecureUserResponse: ...
     def __init__(
         self,
         *,
@@ -1458,6 +1464,7 @@ class OffboardUserRequest(google.protobuf.message.Message):
     def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___OffboardUserRequest.Balance]:
         """The balance of each account that is not closed yet."""
 
+    def _unary_response(self) -> OffboardUserResponse: ...
     def __init__(
         self,
         *,
@@ -1517,6 +1524,7 @@ class PreviewOffboardingRequest(google.protobuf.message.Message):
     def leavers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Leaver]:
         """The members, each of whom may appear once. Their `balances` are ignored."""
 
+    def _unary_response(self) -> PreviewOffboardingResponse: ...
     def __init__(
         self,
         *,
@@ -1604,6 +1612,7 @@ class OffboardUsersRequest(google.protobuf.message.Message):
     def leavers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Leaver]:
         """The members who leave, each of whom may appear once. Required."""
 
+    def _unary_response(self) -> OffboardUsersResponse: ...
     def __init__(
         self,
         *,
@@ -1776,6 +1785,7 @@ class PreviewUserImportRequest(google.protobuf.message.Message):
     def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ImportedMember]:
         """The members, each of whom may appear once. Required."""
 
+    def _unary_response(self) -> PreviewUserImportResponse: ...
     def __init__(
         self,
         *,
@@ -1831,6 +1841,7 @@ class ImportUsersRequest(google.protobuf.message.Message):
     def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ImportedMember]:
         """The members, each of whom may appear once. Required."""
 
+    def _unary_response(self) -> ImportUsersResponse: ...
     def __init__(
         self,
         *,
@@ -1900,6 +1911,8 @@ class ListUserMandatesRequest(google.protobuf.message.Message):
     """The maximum number of mandates to return. The default is 20, and values above 500 are treated as 500."""
     page_token: builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
+    def _unary_response(self) -> ListUserMandatesResponse: ...
+    def _paged_response(self) -> ListUserMandatesResponse: ...
     def __init__(
         self,
         *,
@@ -1955,6 +1968,7 @@ class RevokeUserMandateRequest(google.protobuf.message.Message):
     """
     reason: builtins.str
     """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
+    def _unary_response(self) -> RevokeUserMandateResponse: ...
     def __init__(
         self,
         *,
@@ -2026,6 +2040,8 @@ class ListUsersRequest(google.protobuf.message.Message):
         names, and cannot be combined with another field.
         """
 
+    def _unary_response(self) -> ListUsersResponse: ...
+    def _paged_response(self) -> ListUsersResponse: ...
     def __init__(
         self,
         *,
@@ -2096,6 +2112,7 @@ class MatchUsersRequest(google.protobuf.message.Message):
     def candidates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___MatchUsersRequest.Candidate]:
         """The users to check, up to 500."""
 
+    def _unary_response(self) -> MatchUsersResponse: ...
     def __init__(
         self,
         *,
@@ -2176,6 +2193,7 @@ class RetireBankRequest(google.protobuf.message.Message):
     """If true, the call only reports the obstacles, and changes nothing."""
     leave_balances: builtins.bool
     """If true, the bank is retired even if its accounts are not empty, or if it cannot report their balances."""
+    def _unary_response(self) -> RetireBankResponse: ...
     def __init__(
         self,
         *,

@@ -158,6 +158,7 @@ class CreateApiKeyRequest(google.protobuf.message.Message):
         omitted, the key never expires.
         """
 
+    def _unary_response(self) -> CreateApiKeyResponse: ...
     def __init__(
         self,
         *,
@@ -205,6 +206,7 @@ class ListApiKeysRequest(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    def _unary_response(self) -> ListApiKeysResponse: ...
     def __init__(
         self,
     ) -> None: ...
@@ -240,6 +242,7 @@ class RevokeApiKeyRequest(google.protobuf.message.Message):
     ID_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The ID of the key to revoke, which begins with `key_`. Required."""
+    def _unary_response(self) -> RevokeApiKeyResponse: ...
     def __init__(
         self,
         *,
@@ -276,6 +279,7 @@ class GetCurrentApiKeyRequest(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    def _unary_response(self) -> GetCurrentApiKeyResponse: ...
     def __init__(
         self,
     ) -> None: ...
@@ -328,6 +332,7 @@ class CheckScopeRequest(google.protobuf.message.Message):
     SCOPE_FIELD_NUMBER: builtins.int
     scope: interbank.v1.access_pb2.Scope.ValueType
     """The scope that the caller must have. Required."""
+    def _unary_response(self) -> CheckScopeResponse: ...
     def __init__(
         self,
         *,
@@ -372,6 +377,7 @@ class PairTillRequest(google.protobuf.message.Message):
     VALIDATE_ONLY_FIELD_NUMBER: builtins.int
     validate_only: builtins.bool
     """If true, the code is only checked, and can still be used afterwards."""
+    def _unary_response(self) -> PairTillResponse: ...
     def __init__(
         self,
         *,
@@ -412,6 +418,7 @@ class ListUserApiKeysRequest(google.protobuf.message.Message):
     USER_FIELD_NUMBER: builtins.int
     user: builtins.str
     """The name of the user whose keys to list. Required."""
+    def _unary_response(self) -> ListUserApiKeysResponse: ...
     def __init__(
         self,
         *,
@@ -461,6 +468,7 @@ class RevokeUserApiKeyRequest(google.protobuf.message.Message):
     """
     reason: builtins.str
     """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
+    def _unary_response(self) -> RevokeUserApiKeyResponse: ...
     def __init__(
         self,
         *,

@@ -80,6 +80,7 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
     def payouts_after(self) -> Global___PayoutKeys:
         """Replaced by `tables_from`, and ignored."""
 
+    def _unary_response(self) -> ReadSnapshotResponse: ...
     def __init__(
         self,
         *,
@@ -227,6 +228,7 @@ class ReadRecordsRequest(google.protobuf.message.Message):
     """Only records whose sequence number is greater than this value are returned."""
     until: builtins.int
     """Only records whose sequence number is less than or equal to this value are returned."""
+    def _unary_response(self) -> ReadRecordsResponse: ...
     def __init__(
         self,
         *,
@@ -280,6 +282,7 @@ class FindRecordsRequest(google.protobuf.message.Message):
     def payment_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
         """The payment IDs to look for: at most 4,000 IDs of 16 bytes each."""
 
+    def _unary_response(self) -> FindRecordsResponse: ...
     def __init__(
         self,
         *,
@@ -323,6 +326,7 @@ class ReadChainRequest(google.protobuf.message.Message):
     """Only chain entries whose number is greater than this value are returned."""
     until: builtins.int
     """Only chain entries whose number is less than or equal to this value are returned."""
+    def _unary_response(self) -> ReadChainResponse: ...
     def __init__(
         self,
         *,

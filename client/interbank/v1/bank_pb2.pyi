@@ -171,6 +171,7 @@ class TransactRequest(google.protobuf.message.Message):
         with that key.
         """
 
+    def _streamed_response(self) -> TransactResponse: ...
     def __init__(
         self,
         *,
@@ -727,6 +728,7 @@ class CompareHeadsRequest(google.protobuf.message.Message):
         or may still commit.
         """
 
+    def _unary_response(self) -> CompareHeadsResponse: ...
     def __init__(
         self,
         *,
@@ -818,6 +820,7 @@ class GetBalancesRequest(google.protobuf.message.Message):
     USER_FIELD_NUMBER: builtins.int
     user: builtins.str
     """The name of the user whose balance to return, without the `@BANK` suffix."""
+    def _unary_response(self) -> GetBalancesResponse: ...
     def __init__(
         self,
         *,
@@ -881,6 +884,7 @@ class ListBalancesRequest(google.protobuf.message.Message):
     """The user name of the last account on the previous page. Leave it empty to request the first page."""
     limit: builtins.int
     """The number of balances to return, at most 1,000. Only the last page contains fewer."""
+    def _unary_response(self) -> ListBalancesResponse: ...
     def __init__(
         self,
         *,
@@ -920,6 +924,7 @@ class GetTransactionsRequest(google.protobuf.message.Message):
     PAYMENT_ID_FIELD_NUMBER: builtins.int
     payment_id: builtins.bytes
     """The payment ID to look up, as the 16 bytes of its UUID. Required."""
+    def _unary_response(self) -> GetTransactionsResponse: ...
     def __init__(
         self,
         *,
@@ -1048,6 +1053,7 @@ class ListInDoubtRequest(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    def _unary_response(self) -> ListInDoubtResponse: ...
     def __init__(
         self,
     ) -> None: ...
@@ -1080,6 +1086,7 @@ class SendInquiryRequest(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    def _unary_response(self) -> SendInquiryResponse: ...
     def __init__(
         self,
     ) -> None: ...
@@ -1114,6 +1121,7 @@ class GetTotalsRequest(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    def _unary_response(self) -> GetTotalsResponse: ...
     def __init__(
         self,
     ) -> None: ...
@@ -1247,6 +1255,7 @@ class ReconcileRequest(google.protobuf.message.Message):
     `correct` is true. If the differences have changed since then, nothing is corrected and a stopped node stays
     stopped. Leave it empty to correct all differences that are found.
     """
+    def _unary_response(self) -> ReconcileResponse: ...
     def __init__(
         self,
         *,

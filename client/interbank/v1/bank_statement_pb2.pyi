@@ -635,6 +635,7 @@ class PreviewStatementRequest(google.protobuf.message.Message):
     def correction(self) -> Global___StatementCorrection:
         """The correction with which the statement would be imported, if it needs one."""
 
+    def _unary_response(self) -> PreviewStatementResponse: ...
     def __init__(
         self,
         *,
@@ -727,6 +728,7 @@ class ImportStatementRequest(google.protobuf.message.Message):
     def correction(self) -> Global___StatementCorrection:
         """The correction, if `PreviewStatement` has returned a correctable refusal."""
 
+    def _unary_response(self) -> ImportStatementResponse: ...
     def __init__(
         self,
         *,
@@ -781,6 +783,8 @@ class ListUnmatchedTransfersRequest(google.protobuf.message.Message):
     def ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """If set, only the transfers with these IDs are returned, whatever their states are. There may be up to 1,000."""
 
+    def _unary_response(self) -> ListUnmatchedTransfersResponse: ...
+    def _paged_response(self) -> ListUnmatchedTransfersResponse: ...
     def __init__(
         self,
         *,
@@ -859,6 +863,7 @@ class ResolveTransferRequest(google.protobuf.message.Message):
     """
     disposition: Global___TransferDisposition.ValueType
     """For the dismissal of a credit, why it is not deposited. It replaces the disposition of a dismissed credit."""
+    def _unary_response(self) -> ResolveTransferResponse: ...
     def __init__(
         self,
         *,
@@ -940,6 +945,7 @@ class ResolveTransfersRequest(google.protobuf.message.Message):
     def transfers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ChosenTransfer]:
         """From 1 to 10,000 different entries. Either all of them have an account, or none."""
 
+    def _unary_response(self) -> ResolveTransfersResponse: ...
     def __init__(
         self,
         *,

@@ -109,6 +109,7 @@ class ListDrawersRequest(google.protobuf.message.Message):
     USER_FIELD_NUMBER: builtins.int
     user: builtins.str
     """If set, only this user's drawers are returned. It is ignored if the caller is a customer."""
+    def _unary_response(self) -> ListDrawersResponse: ...
     def __init__(
         self,
         *,
@@ -169,6 +170,7 @@ class HandInCashRequest(google.protobuf.message.Message):
     """
     reason: builtins.str
     """The text of the deposit, which the cashier sees: up to 140 characters on one line. Required."""
+    def _unary_response(self) -> HandInCashResponse: ...
     def __init__(
         self,
         *,
@@ -231,6 +233,7 @@ class ResizeFloatRequest(google.protobuf.message.Message):
     """
     reason: builtins.str
     """The reason for the change, which the cashier sees: up to 140 characters on one line. Required."""
+    def _unary_response(self) -> ResizeFloatResponse: ...
     def __init__(
         self,
         *,

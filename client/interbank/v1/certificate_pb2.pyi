@@ -52,6 +52,7 @@ class GetCertificateRequest(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    def _unary_response(self) -> GetCertificateResponse: ...
     def __init__(
         self,
     ) -> None: ...
@@ -93,6 +94,7 @@ class UpdateRevocationsRequest(google.protobuf.message.Message):
     REVOCATION_LIST_FIELD_NUMBER: builtins.int
     revocation_list: builtins.bytes
     """The new revocation list: an X.509 CRL with a CRL number, in PEM format. Required."""
+    def _unary_response(self) -> UpdateRevocationsResponse: ...
     def __init__(
         self,
         *,
@@ -120,6 +122,7 @@ class CreateSigningRequestRequest(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    def _unary_response(self) -> CreateSigningRequestResponse: ...
     def __init__(
         self,
     ) -> None: ...
@@ -162,6 +165,7 @@ class InstallCertificateRequest(google.protobuf.message.Message):
     CERTIFICATE_FIELD_NUMBER: builtins.int
     certificate: builtins.bytes
     """The new certificate, in PEM format. Required."""
+    def _unary_response(self) -> InstallCertificateResponse: ...
     def __init__(
         self,
         *,

@@ -694,6 +694,7 @@ class CreatePaymentRequestRequest(google.protobuf.message.Message):
         later than the expiry of the request.
         """
 
+    def _unary_response(self) -> CreatePaymentRequestResponse: ...
     def __init__(
         self,
         *,
@@ -755,6 +756,7 @@ class GetPaymentRequestRequest(google.protobuf.message.Message):
     """The merchant whose payment request to return. A customer can leave it empty, and cannot specify another user.
     An auditor must set it.
     """
+    def _unary_response(self) -> GetPaymentRequestResponse: ...
     def __init__(
         self,
         *,
@@ -811,6 +813,8 @@ class ListPaymentRequestsRequest(google.protobuf.message.Message):
     """If set, only payment requests with this status are returned."""
     end_to_end_id: builtins.str
     """If set, only payment requests with exactly this end-to-end ID are returned."""
+    def _unary_response(self) -> ListPaymentRequestsResponse: ...
+    def _paged_response(self) -> ListPaymentRequestsResponse: ...
     def __init__(
         self,
         *,
@@ -862,6 +866,7 @@ class CancelPaymentRequestRequest(google.protobuf.message.Message):
     REQUEST_ID_FIELD_NUMBER: builtins.int
     request_id: builtins.str
     """The request ID or the transaction ID of the payment request. Required."""
+    def _unary_response(self) -> CancelPaymentRequestResponse: ...
     def __init__(
         self,
         *,
@@ -901,6 +906,7 @@ class UndoSaleRequest(google.protobuf.message.Message):
     REQUEST_ID_FIELD_NUMBER: builtins.int
     request_id: builtins.str
     """The `request_id` that the caller sent to `CreatePaymentRequest`. Required."""
+    def _unary_response(self) -> UndoSaleResponse: ...
     def __init__(
         self,
         *,
@@ -950,6 +956,7 @@ class GetCheckoutRequest(google.protobuf.message.Message):
     def transfer(self) -> Global___DirectTransfer:
         """A transfer to describe instead of a payment request. If it is set, `link` is ignored."""
 
+    def _unary_response(self) -> GetCheckoutResponse: ...
     def __init__(
         self,
         *,
@@ -997,6 +1004,7 @@ class CheckLinksRequest(google.protobuf.message.Message):
     def links(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """Up to 250 payment links, each a payment request's complete `url` or the last segment of its path."""
 
+    def _unary_response(self) -> CheckLinksResponse: ...
     def __init__(
         self,
         *,
@@ -1042,6 +1050,7 @@ class GetOwnCheckoutRequest(google.protobuf.message.Message):
     def transfer(self) -> Global___DirectTransfer:
         """A transfer to describe instead of a payment request. If it is set, `link` is ignored."""
 
+    def _unary_response(self) -> GetOwnCheckoutResponse: ...
     def __init__(
         self,
         *,
@@ -1172,6 +1181,7 @@ class ApproveRequest(google.protobuf.message.Message):
         ignored.
         """
 
+    def _unary_response(self) -> ApproveResponse: ...
     def __init__(
         self,
         *,
@@ -1301,6 +1311,7 @@ class ChargeRequest(google.protobuf.message.Message):
         and must total at most 2 KiB in UTF-8. A retry must send the same metadata.
         """
 
+    def _unary_response(self) -> ChargeResponse: ...
     def __init__(
         self,
         *,
@@ -1361,6 +1372,7 @@ class GetMandateRequest(google.protobuf.message.Message):
     """The user who granted or received the mandate. A customer can leave it empty, and cannot specify another user.
     An auditor must set it.
     """
+    def _unary_response(self) -> GetMandateResponse: ...
     def __init__(
         self,
         *,
@@ -1414,6 +1426,8 @@ class ListMandatesRequest(google.protobuf.message.Message):
     """If true, only the mandates that the user has granted as a payer are returned. By default, the list also
     includes the mandates that the user has received as a merchant.
     """
+    def _unary_response(self) -> ListMandatesResponse: ...
+    def _paged_response(self) -> ListMandatesResponse: ...
     def __init__(
         self,
         *,
@@ -1459,6 +1473,7 @@ class RevokeMandateRequest(google.protobuf.message.Message):
     MANDATE_ID_FIELD_NUMBER: builtins.int
     mandate_id: builtins.str
     """The ID of the mandate to revoke. Required."""
+    def _unary_response(self) -> RevokeMandateResponse: ...
     def __init__(
         self,
         *,

@@ -22,6 +22,7 @@ class GetTimeRequest(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    def _unary_response(self) -> GetTimeResponse: ...
     def __init__(
         self,
     ) -> None: ...

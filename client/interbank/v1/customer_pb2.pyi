@@ -133,6 +133,7 @@ class EnrolCustomersRequest(google.protobuf.message.Message):
     def customers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___EnrolCustomersRequest.Entry]:
         """The customers to enrol: at least 1 and at most 100."""
 
+    def _unary_response(self) -> EnrolCustomersResponse: ...
     def __init__(
         self,
         *,
@@ -205,6 +206,7 @@ class RelinkCustomersRequest(google.protobuf.message.Message):
     def customers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___RelinkCustomersRequest.Entry]:
         """The customers to relink: at least 1 and at most 100."""
 
+    def _unary_response(self) -> RelinkCustomersResponse: ...
     def __init__(
         self,
         *,
@@ -247,6 +249,7 @@ class RemoveCustomerRequest(google.protobuf.message.Message):
     """The user name of the customer to remove. Required."""
     reason: builtins.str
     """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
+    def _unary_response(self) -> RemoveCustomerResponse: ...
     def __init__(
         self,
         *,
@@ -290,6 +293,8 @@ class ListCustomersRequest(google.protobuf.message.Message):
     """The maximum number of customers to return. The default and the maximum are both 500."""
     page_token: builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
+    def _unary_response(self) -> ListCustomersResponse: ...
+    def _paged_response(self) -> ListCustomersResponse: ...
     def __init__(
         self,
         *,

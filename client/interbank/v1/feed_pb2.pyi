@@ -117,6 +117,7 @@ class ListEventsRequest(google.protobuf.message.Message):
         fails with `INVALID_ARGUMENT`. The cursor of a single event (`Event.cursor`) does not store them.
         """
 
+    def _unary_response(self) -> ListEventsResponse: ...
     def __init__(
         self,
         *,
@@ -176,6 +177,7 @@ class WatchEventsRequest(google.protobuf.message.Message):
     """The user whose events to stream. A customer can leave it empty, and cannot specify another user. An auditor
     must set it.
     """
+    def _streamed_response(self) -> WatchEventsResponse: ...
     def __init__(
         self,
         *,
@@ -225,6 +227,7 @@ class WatchUserEventsRequest(google.protobuf.message.Message):
     """
     user: builtins.str
     """The user whose events to stream. Required."""
+    def _streamed_response(self) -> WatchUserEventsResponse: ...
     def __init__(
         self,
         *,
@@ -311,6 +314,7 @@ class GetStatementsRequest(google.protobuf.message.Message):
     """If true, `counterparty_name` contains the shortened display name of a person who has one. Only the web console
     may set it.
     """
+    def _streamed_response(self) -> GetStatementsResponse: ...
     def __init__(
         self,
         *,
@@ -519,6 +523,7 @@ class GetDailySalesRequest(google.protobuf.message.Message):
     def end_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """The end of the period, exclusive. It requires `start_time`. If only the start is set, the period has no end."""
 
+    def _unary_response(self) -> GetDailySalesResponse: ...
     def __init__(
         self,
         *,
@@ -661,6 +666,7 @@ class WatchTillRequest(google.protobuf.message.Message):
     def shift_started_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """The start of the shift. The time of the pairing is used instead if this time is earlier or is omitted."""
 
+    def _streamed_response(self) -> WatchTillResponse: ...
     def __init__(
         self,
         *,

@@ -39,6 +39,7 @@ class ResolveAccountsRequest(google.protobuf.message.Message):
         `iban:DE89370400440532013000`, in upper or lower case.
         """
 
+    def _unary_response(self) -> ResolveAccountsResponse: ...
     def __init__(
         self,
         *,
@@ -190,6 +191,7 @@ class RegisterFileRequest(google.protobuf.message.Message):
         looks them up in an index, instead of reading each of the user's payments of the last 72 hours.
         """
 
+    def _unary_response(self) -> RegisterFileResponse: ...
     def __init__(
         self,
         *,
@@ -257,6 +259,7 @@ class FindOutcomesRequest(google.protobuf.message.Message):
         `user@BANK`, such as an unresolved IBAN, is assumed to match the account in the recorded payment.
         """
 
+    def _unary_response(self) -> FindOutcomesResponse: ...
     def __init__(
         self,
         *,

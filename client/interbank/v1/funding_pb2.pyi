@@ -174,6 +174,7 @@ class PreviewBatchRequest(google.protobuf.message.Message):
     def batch(self) -> Global___FundingBatch:
         """The batch. Required."""
 
+    def _unary_response(self) -> PreviewBatchResponse: ...
     def __init__(
         self,
         *,
@@ -221,6 +222,7 @@ class PreviewLargeBatchRequest(google.protobuf.message.Message):
     def batch(self) -> Global___FundingBatch:
         """The next rows of the batch. Every part must have the same kind and key. Required."""
 
+    def _streamed_response(self) -> PreviewLargeBatchResponse: ...
     def __init__(
         self,
         *,
@@ -280,6 +282,7 @@ class RunBatchRequest(google.protobuf.message.Message):
         gets the same warnings as that preview.
         """
 
+    def _unary_response(self) -> RunBatchResponse: ...
     def __init__(
         self,
         *,

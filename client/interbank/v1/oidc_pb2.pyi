@@ -25,6 +25,7 @@ class ListProvidersRequest(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    def _unary_response(self) -> ListProvidersResponse: ...
     def __init__(
         self,
     ) -> None: ...
@@ -67,6 +68,7 @@ class BeginLoginRequest(google.protobuf.message.Message):
     """The URL to which the provider redirects the browser after the login. Required. It must be registered at the
     provider.
     """
+    def _unary_response(self) -> BeginLoginResponse: ...
     def __init__(
         self,
         *,
@@ -137,6 +139,7 @@ class CompleteLoginRequest(google.protobuf.message.Message):
     """If the user is logging in to add their first passkey, the origin of the web page that shows the passkey
     prompt, such as `https://pay.example.org`.
     """
+    def _unary_response(self) -> CompleteLoginResponse: ...
     def __init__(
         self,
         *,

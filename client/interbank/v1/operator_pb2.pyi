@@ -35,6 +35,7 @@ class GetFiguresRequest(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    def _unary_response(self) -> GetFiguresResponse: ...
     def __init__(
         self,
     ) -> None: ...
@@ -182,6 +183,7 @@ class RecordBackupRequest(google.protobuf.message.Message):
     """The lowest number of an entry of the gateway's hash chain at which a kept backup ends."""
     oldest_timeline: builtins.int
     """The lowest timeline of a kept backup, or 0 if it is unknown. The logs of lower timelines are deleted."""
+    def _unary_response(self) -> RecordBackupResponse: ...
     def __init__(
         self,
         *,
@@ -211,6 +213,7 @@ class AuthorizeOverviewRequest(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    def _unary_response(self) -> AuthorizeOverviewResponse: ...
     def __init__(
         self,
     ) -> None: ...
@@ -240,6 +243,7 @@ class AuthorizeChaosRequest(google.protobuf.message.Message):
     """A description of the fault for the audit log, such as `kill HDFC`. It is empty if the user is only opening the
     fault injection controls.
     """
+    def _unary_response(self) -> AuthorizeChaosResponse: ...
     def __init__(
         self,
         *,
@@ -267,6 +271,7 @@ class GetStatusRequest(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    def _unary_response(self) -> GetStatusResponse: ...
     def __init__(
         self,
     ) -> None: ...
@@ -920,6 +925,7 @@ class TracePaymentRequest(google.protobuf.message.Message):
     of every initiator who has used that ID. For a customer, it matches only the transaction that the customer
     ordered. Required.
     """
+    def _unary_response(self) -> TracePaymentResponse: ...
     def __init__(
         self,
         *,
@@ -1112,6 +1118,8 @@ class SearchPaymentsRequest(google.protobuf.message.Message):
     ignored. Several transactions can share a reference. References are not indexed, so each call examines a
     limited number of the transactions that meet the other conditions.
     """
+    def _unary_response(self) -> SearchPaymentsResponse: ...
+    def _paged_response(self) -> SearchPaymentsResponse: ...
     def __init__(
         self,
         *,
@@ -1239,6 +1247,7 @@ class GetInDoubtStatusRequest(google.protobuf.message.Message):
     def transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_pb2.TransactionKey]:
         """The attempts whose status to explain."""
 
+    def _unary_response(self) -> GetInDoubtStatusResponse: ...
     def __init__(
         self,
         *,
@@ -1296,6 +1305,7 @@ class ResolveInDoubtRequest(google.protobuf.message.Message):
     def transaction(self) -> interbank.v1.bank_pb2.TransactionKey:
         """The in-doubt attempt to resolve. Required."""
 
+    def _unary_response(self) -> ResolveInDoubtResponse: ...
     def __init__(
         self,
         *,
@@ -1337,6 +1347,7 @@ class ReadmitBankRequest(google.protobuf.message.Message):
     """The user name of the person who vouches for the rebuilt ledger. Required."""
     reason: builtins.str
     """The reason for the recovery, which every audit lists: one line of 1 to 200 characters. Required."""
+    def _unary_response(self) -> ReadmitBankResponse: ...
     def __init__(
         self,
         *,
@@ -1383,6 +1394,7 @@ class CollectInDoubtRequest(google.protobuf.message.Message):
     PAYMENT_ID_FIELD_NUMBER: builtins.int
     payment_id: builtins.str
     """If set, only transactions with this transaction ID or payment ID are listed."""
+    def _unary_response(self) -> CollectInDoubtResponse: ...
     def __init__(
         self,
         *,
@@ -1474,6 +1486,7 @@ class RetryInDoubtRequest(google.protobuf.message.Message):
     """
     reason: builtins.str
     """The reason for the retry, which is recorded in the audit log: one line of 1 to 200 characters. Required."""
+    def _unary_response(self) -> RetryInDoubtResponse: ...
     def __init__(
         self,
         *,
@@ -1529,6 +1542,8 @@ class SearchAuditLogRequest(google.protobuf.message.Message):
     """The `next_page_token` of the previous page. Leave it empty to start with the newest records. A token is valid
     only at the replica that returned it.
     """
+    def _unary_response(self) -> SearchAuditLogResponse: ...
+    def _paged_response(self) -> SearchAuditLogResponse: ...
     def __init__(
         self,
         *,
@@ -1609,6 +1624,7 @@ class CreateSnapshotRequest(google.protobuf.message.Message):
     """
     allow_absent: builtins.bool
     """If true, the snapshot leaves out the banks that are unavailable, and lists them in `absent_banks`."""
+    def _unary_response(self) -> CreateSnapshotResponse: ...
     def __init__(
         self,
         *,
@@ -1686,6 +1702,7 @@ class CollectTotalsRequest(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    def _unary_response(self) -> CollectTotalsResponse: ...
     def __init__(
         self,
     ) -> None: ...

@@ -115,6 +115,7 @@ class BeginPasskeyLoginRequest(google.protobuf.message.Message):
         `CheckoutService.Approve` from any of the user's accounts. A mandate cannot be granted in this way.
         """
 
+    def _unary_response(self) -> BeginPasskeyLoginResponse: ...
     def __init__(
         self,
         *,
@@ -166,6 +167,7 @@ class CompletePasskeyLoginRequest(google.protobuf.message.Message):
     def approval(self) -> interbank.v1.checkout_pb2.ApproveRequest:
         """The same value as in `BeginPasskeyLoginRequest.approval`."""
 
+    def _unary_response(self) -> CompletePasskeyLoginResponse: ...
     def __init__(
         self,
         *,
@@ -213,6 +215,7 @@ class ListPasskeysRequest(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    def _unary_response(self) -> ListPasskeysResponse: ...
     def __init__(
         self,
     ) -> None: ...
@@ -256,6 +259,7 @@ class BeginPasskeyRegistrationRequest(google.protobuf.message.Message):
     """The name by which the user recognizes the passkey, such as `Phone`: 1 to 64 characters. Required. It is
     validated now, so that the browser does not create a passkey that `AddPasskey` would reject.
     """
+    def _unary_response(self) -> BeginPasskeyRegistrationResponse: ...
     def __init__(
         self,
         *,
@@ -299,6 +303,7 @@ class AddPasskeyRequest(google.protobuf.message.Message):
     """The new passkey from the browser, as a WebAuthn `RegistrationResponseJSON`. Required."""
     name: builtins.str
     """The name by which the user recognizes the passkey, such as `Phone`: 1 to 64 characters. Required."""
+    def _unary_response(self) -> AddPasskeyResponse: ...
     def __init__(
         self,
         *,
@@ -350,6 +355,7 @@ class RenamePasskeyRequest(google.protobuf.message.Message):
     """The ID of the passkey to rename, which begins with `pk_`. Required."""
     name: builtins.str
     """The new name by which the user recognizes the passkey, such as `Phone`: 1 to 64 characters. Required."""
+    def _unary_response(self) -> RenamePasskeyResponse: ...
     def __init__(
         self,
         *,
@@ -381,6 +387,7 @@ class RemovePasskeyRequest(google.protobuf.message.Message):
     ID_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The ID of the passkey to remove, which begins with `pk_`. Required."""
+    def _unary_response(self) -> RemovePasskeyResponse: ...
     def __init__(
         self,
         *,

@@ -624,6 +624,7 @@ class LoginRequest(google.protobuf.message.Message):
     """The link of the payment request that the user is logging in to approve. Optional. At the web console, a
     password login counts as fresh authentication only for this payment request (see `ApproveRequest.password`).
     """
+    def _unary_response(self) -> LoginResponse: ...
     def __init__(
         self,
         *,
@@ -708,6 +709,7 @@ class LogoutRequest(google.protobuf.message.Message):
     """The ID of one of the user's sessions (`Session.id`), to revoke instead of the calling session. The call fails
     with `NOT_FOUND` if the user has no such session.
     """
+    def _unary_response(self) -> LogoutResponse: ...
     def __init__(
         self,
         *,
@@ -736,6 +738,7 @@ class ListSessionsRequest(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    def _unary_response(self) -> ListSessionsResponse: ...
     def __init__(
         self,
     ) -> None: ...
@@ -905,6 +908,7 @@ class PayRequest(google.protobuf.message.Message):
         and must total at most 2 KiB in UTF-8. A retry must send the same metadata.
         """
 
+    def _unary_response(self) -> PayResponse: ...
     def __init__(
         self,
         *,
@@ -991,6 +995,7 @@ class PayManyRequest(google.protobuf.message.Message):
     def payments(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___PayRequest]:
         """The payments to send. Each one is processed independently of the others."""
 
+    def _streamed_response(self) -> PayManyResponse: ...
     def __init__(
         self,
         *,
@@ -1215,6 +1220,7 @@ class RefundRequest(google.protobuf.message.Message):
         and must total at most 2 KiB in UTF-8. A retry must send the same metadata.
         """
 
+    def _unary_response(self) -> RefundResponse: ...
     def __init__(
         self,
         *,
@@ -1340,6 +1346,7 @@ class AuthorizeRequest(google.protobuf.message.Message):
         and must total at most 2 KiB in UTF-8. A retry must send the same metadata.
         """
 
+    def _unary_response(self) -> AuthorizeResponse: ...
     def __init__(
         self,
         *,
@@ -1469,6 +1476,7 @@ class CaptureRequest(google.protobuf.message.Message):
         and must total at most 2 KiB in UTF-8. A retry must send the same metadata.
         """
 
+    def _unary_response(self) -> CaptureResponse: ...
     def __init__(
         self,
         *,
@@ -1590,6 +1598,7 @@ class VoidRequest(google.protobuf.message.Message):
         and must total at most 2 KiB in UTF-8. A retry must send the same metadata.
         """
 
+    def _unary_response(self) -> VoidResponse: ...
     def __init__(
         self,
         *,
@@ -1662,6 +1671,7 @@ class GetPaymentRequest(google.protobuf.message.Message):
     """The idempotency key of the transaction, as the original text or as a UUID. Use it instead of `payment_id`. The
     key is looked up only among the transactions that the user ordered.
     """
+    def _unary_response(self) -> GetPaymentResponse: ...
     def __init__(
         self,
         *,
@@ -1962,6 +1972,8 @@ class ListPaymentsRequest(google.protobuf.message.Message):
         when you request later pages. Adding or changing a condition on a later page fails with `INVALID_ARGUMENT`.
         """
 
+    def _unary_response(self) -> ListPaymentsResponse: ...
+    def _paged_response(self) -> ListPaymentsResponse: ...
     def __init__(
         self,
         *,
@@ -2145,6 +2157,7 @@ class GetBalanceRequest(google.protobuf.message.Message):
     """If true, the response includes `display_name`. Only the web console may set it."""
     include_top_up_instructions: builtins.bool
     """If true, the response includes `top_up_instructions`."""
+    def _unary_response(self) -> GetBalanceResponse: ...
     def __init__(
         self,
         *,
@@ -2284,6 +2297,7 @@ class LookUpPayeeRequest(google.protobuf.message.Message):
     ACCOUNT_FIELD_NUMBER: builtins.int
     account: builtins.str
     """The account to look up, written as `user@BANK`."""
+    def _unary_response(self) -> LookUpPayeeResponse: ...
     def __init__(
         self,
         *,

@@ -627,6 +627,7 @@ class GetPayoutStatusRequest(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    def _unary_response(self) -> GetPayoutStatusResponse: ...
     def __init__(
         self,
     ) -> None: ...
@@ -694,6 +695,7 @@ class RequestPayoutRequest(google.protobuf.message.Message):
     """The bank of the account to pay out. It may be empty if the caller has only one account."""
     password: builtins.str
     """The caller's password, unless she confirms with a passkey."""
+    def _unary_response(self) -> RequestPayoutResponse: ...
     def __init__(
         self,
         *,
@@ -733,6 +735,7 @@ class CancelPayoutRequestRequest(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    def _unary_response(self) -> CancelPayoutRequestResponse: ...
     def __init__(
         self,
     ) -> None: ...
@@ -766,6 +769,7 @@ class GetPayoutDestinationRequest(google.protobuf.message.Message):
     USER_FIELD_NUMBER: builtins.int
     user: builtins.str
     """The user's name. Required."""
+    def _unary_response(self) -> GetPayoutDestinationResponse: ...
     def __init__(
         self,
         *,
@@ -825,6 +829,7 @@ class SetPayoutDestinationRequest(google.protobuf.message.Message):
     """The reason, for the approver and the audit log: up to 140 characters on one line."""
     operator_password: builtins.str
     """With `iban`, the password of the operator who makes this change (see `AddUserRequest`)."""
+    def _unary_response(self) -> SetPayoutDestinationResponse: ...
     def __init__(
         self,
         *,
@@ -880,6 +885,7 @@ class PreviewPayoutRunRequest(google.protobuf.message.Message):
     def excluded_accounts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The accounts to leave out, written `user@BANK`."""
 
+    def _unary_response(self) -> PreviewPayoutRunResponse: ...
     def __init__(
         self,
         *,
@@ -944,6 +950,7 @@ class PlanPayoutRunRequest(google.protobuf.message.Message):
     def excluded_accounts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The accounts to leave out, written `user@BANK`."""
 
+    def _unary_response(self) -> PlanPayoutRunResponse: ...
     def __init__(
         self,
         *,
@@ -996,6 +1003,7 @@ class StartPayoutRunRequest(google.protobuf.message.Message):
     """For the first run after a recovery, the `confirmation` of the `RecoveryReview`. It confirms that no order waits at
     the real bank, and that none of the review's debits has paid this run's accounts. A proposal sets it itself.
     """
+    def _unary_response(self) -> StartPayoutRunResponse: ...
     def __init__(
         self,
         *,
@@ -1042,6 +1050,7 @@ class AbandonPayoutRunRequest(google.protobuf.message.Message):
     """The user name of the person who acts. It is required with the operator's certificate. In a call with a session
     token, it is ignored and the token's user is recorded instead.
     """
+    def _unary_response(self) -> AbandonPayoutRunResponse: ...
     def __init__(
         self,
         *,
@@ -1082,6 +1091,8 @@ class ListPayoutRunsRequest(google.protobuf.message.Message):
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     page_token: builtins.str
     """The `next_page_token` of the previous response, or empty for the first page."""
+    def _unary_response(self) -> ListPayoutRunsResponse: ...
+    def _paged_response(self) -> ListPayoutRunsResponse: ...
     def __init__(
         self,
         *,
@@ -1124,6 +1135,7 @@ class GetPayoutRunRequest(google.protobuf.message.Message):
     RUN_ID_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     """The ID of the run. Required."""
+    def _unary_response(self) -> GetPayoutRunResponse: ...
     def __init__(
         self,
         *,
@@ -1174,6 +1186,8 @@ class ListPayoutsRequest(google.protobuf.message.Message):
     def states(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___PayoutState.ValueType]:
         """Only the payouts in one of these states."""
 
+    def _unary_response(self) -> ListPayoutsResponse: ...
+    def _paged_response(self) -> ListPayoutsResponse: ...
     def __init__(
         self,
         *,
@@ -1227,6 +1241,7 @@ class DownloadPayoutFileRequest(google.protobuf.message.Message):
     """
     known_downloads: builtins.int
     """The number of earlier downloads that the caller knows of. If it is set, any other number is refused."""
+    def _unary_response(self) -> DownloadPayoutFileResponse: ...
     def __init__(
         self,
         *,
@@ -1280,6 +1295,7 @@ class RecordShipmentRequest(google.protobuf.message.Message):
     """The timeline of the shipped commit log."""
     serial: builtins.int
     """The serial number at its end, which counts the commits that have changed data outside the hash chain."""
+    def _unary_response(self) -> RecordShipmentResponse: ...
     def __init__(
         self,
         *,
@@ -1350,6 +1366,7 @@ class ResolvePayoutsRequest(google.protobuf.message.Message):
     def unrelated_debit_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The debits that staff have checked, and that have paid none of these payouts although they seem to."""
 
+    def _unary_response(self) -> ResolvePayoutsResponse: ...
     def __init__(
         self,
         *,
@@ -1442,6 +1459,7 @@ class GetPayoutEvidenceRequest(google.protobuf.message.Message):
     BANK_FIELD_NUMBER: builtins.int
     bank: builtins.str
     """The bank. Required."""
+    def _unary_response(self) -> GetPayoutEvidenceResponse: ...
     def __init__(
         self,
         *,
@@ -1546,6 +1564,7 @@ class ResolveDebitsRequest(google.protobuf.message.Message):
     def payout_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The payouts that the debits have paid, and whose money has already left the wallets. They are recorded as paid."""
 
+    def _unary_response(self) -> ResolveDebitsResponse: ...
     def __init__(
         self,
         *,

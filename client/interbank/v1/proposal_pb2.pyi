@@ -296,6 +296,7 @@ class ListProposalsRequest(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    def _unary_response(self) -> ListProposalsResponse: ...
     def __init__(
         self,
     ) -> None: ...
@@ -335,6 +336,7 @@ class GetProposalRequest(google.protobuf.message.Message):
     ID_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The ID of the proposal. Required."""
+    def _unary_response(self) -> GetProposalResponse: ...
     def __init__(
         self,
         *,
@@ -374,6 +376,7 @@ class AcceptProposalRequest(google.protobuf.message.Message):
     ID_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The ID of the proposal to accept. Required."""
+    def _unary_response(self) -> AcceptProposalResponse: ...
     def __init__(
         self,
         *,
@@ -413,6 +416,7 @@ class RejectProposalRequest(google.protobuf.message.Message):
     ID_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The ID of the proposal to reject. Required."""
+    def _unary_response(self) -> RejectProposalResponse: ...
     def __init__(
         self,
         *,

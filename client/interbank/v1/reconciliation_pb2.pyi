@@ -223,6 +223,7 @@ class GetReconciliationRequest(google.protobuf.message.Message):
     """The name of the bank. It may be empty if the cluster has only one bank."""
     window: builtins.int
     """The number of a closed settlement window, or 0 for the present."""
+    def _unary_response(self) -> GetReconciliationResponse: ...
     def __init__(
         self,
         *,
@@ -349,6 +350,8 @@ class ListReconciliationItemsRequest(google.protobuf.message.Message):
     """The line. Required."""
     page_token: builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
+    def _unary_response(self) -> ListReconciliationItemsResponse: ...
+    def _paged_response(self) -> ListReconciliationItemsResponse: ...
     def __init__(
         self,
         *,

@@ -31,6 +31,7 @@ class RegisterBankRequest(google.protobuf.message.Message):
     """The name of the bank. It must match the name in the caller's certificate."""
     address: builtins.str
     """The address at which the gateway should connect to the bank, as `host:port`. Required."""
+    def _unary_response(self) -> RegisterBankResponse: ...
     def __init__(
         self,
         *,
@@ -72,6 +73,7 @@ class GetDecisionsRequest(google.protobuf.message.Message):
     def transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_pb2.TransactionKey]:
         """The in-doubt attempts whose decisions the bank needs, up to 1,000."""
 
+    def _unary_response(self) -> GetDecisionsResponse: ...
     def __init__(
         self,
         *,
@@ -117,6 +119,7 @@ class ReadHistoryRequest(google.protobuf.message.Message):
     QUERY_FIELD_NUMBER: builtins.int
     query: builtins.bytes
     """One of the queries in `nodes.bank_history.queries`, encoded as MessagePack. Required."""
+    def _unary_response(self) -> ReadHistoryResponse: ...
     def __init__(
         self,
         *,

@@ -29,6 +29,7 @@ class ForwardRequest(google.protobuf.message.Message):
     def calls(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ForwardedCall]:
         """The calls for the leader to run."""
 
+    def _streamed_response(self) -> ForwardResponse: ...
     def __init__(
         self,
         *,

@@ -266,6 +266,8 @@ class ListWindowsRequest(google.protobuf.message.Message):
     """The pagination cursor: only windows with a lower number are returned. Pass the number of the last window on
     the previous page, or 0 for the first page. The last page ends with window 1.
     """
+    def _unary_response(self) -> ListWindowsResponse: ...
+    def _paged_response(self) -> ListWindowsResponse: ...
     def __init__(
         self,
         *,
@@ -308,6 +310,7 @@ class GetWindowRequest(google.protobuf.message.Message):
     """The number of the window to return, or 0 for the window that is currently open."""
     include_balances: builtins.bool
     """If true, the response also contains `balances`. The gateway then asks the banks, which can take a few seconds."""
+    def _unary_response(self) -> GetWindowResponse: ...
     def __init__(
         self,
         *,
@@ -396,6 +399,8 @@ class ListWindowAccountsRequest(google.protobuf.message.Message):
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
     merchants_only: builtins.bool
     """If true, only the accounts of users who are merchants now are returned."""
+    def _unary_response(self) -> ListWindowAccountsResponse: ...
+    def _paged_response(self) -> ListWindowAccountsResponse: ...
     def __init__(
         self,
         *,
@@ -513,6 +518,7 @@ class CloseWindowRequest(google.protobuf.message.Message):
     """The user name of the person who makes this change. It is required with the operator's certificate. In a call
     with a session token, it is ignored and the token's user is recorded instead.
     """
+    def _unary_response(self) -> CloseWindowResponse: ...
     def __init__(
         self,
         *,
@@ -567,6 +573,7 @@ class SettleWindowRequest(google.protobuf.message.Message):
     """A reference to the transfers with which the banks paid the debts outside the cluster: up to 140 characters on
     one line. Required.
     """
+    def _unary_response(self) -> SettleWindowResponse: ...
     def __init__(
         self,
         *,

@@ -238,6 +238,7 @@ class AuthorizeEndpointChangeRequest(google.protobuf.message.Message):
         caller is an HTTP API of release 2.0, and the call fails with `FAILED_PRECONDITION`.
         """
 
+    def _unary_response(self) -> AuthorizeEndpointChangeResponse: ...
     def __init__(
         self,
         *,
@@ -295,6 +296,7 @@ class ConfirmEndpointChangeRequest(google.protobuf.message.Message):
     """The caller's password. Leave it empty for a user who has a passkey or logs in through an OpenID Connect
     provider.
     """
+    def _unary_response(self) -> ConfirmEndpointChangeResponse: ...
     def __init__(
         self,
         *,
@@ -344,6 +346,7 @@ class CheckEndpointRequest(google.protobuf.message.Message):
     def position(self) -> Global___EndpointPosition:
         """The position up to which events have been enqueued. Set it to obtain `resume_after`."""
 
+    def _unary_response(self) -> CheckEndpointResponse: ...
     def __init__(
         self,
         *,
@@ -418,6 +421,7 @@ class ListEndpointsRequest(google.protobuf.message.Message):
     """Without `user`, the ID of the last endpoint on the previous page. The list ends with an empty page."""
     known_version: builtins.str
     """The `version` of an earlier response. If it is still current, the response contains no endpoints."""
+    def _unary_response(self) -> ListEndpointsResponse: ...
     def __init__(
         self,
         *,
@@ -506,6 +510,7 @@ class RecordProgressRequest(google.protobuf.message.Message):
     def finished_truncations(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
         """Maps the IDs of up to 100 endpoints to the `Truncation.event_id` up to which no truncation remains to be sent."""
 
+    def _unary_response(self) -> RecordProgressResponse: ...
     def __init__(
         self,
         *,
@@ -540,6 +545,7 @@ class ImportEndpointsRequest(google.protobuf.message.Message):
     def endpoints(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
         """Up to 100 endpoints, each a `nodes.core.users.webhooks.Endpoint` encoded in JSON. An empty list ends the import."""
 
+    def _unary_response(self) -> ImportEndpointsResponse: ...
     def __init__(
         self,
         *,
