@@ -6,7 +6,7 @@ from interbank.money import parse_amount
 from interbank.sanitize import quote
 from interbank.v1 import payout_pb2 as pb
 from interbank.v1.bank_statement_pb2 import BankTransfer
-from nodes.core.closed_loop.bank_transfers import PAYOUT_FAULTS
+from nodes.core.closed_loop.bank_transfers import PAYOUT_FAULTS, State
 
 NO_ORDER_WAITS = (
     "I have looked at the real bank. No order waits there, and no debit since the end of the recovered history has"
@@ -27,7 +27,7 @@ def list_debits(found: pb.GetPayoutEvidenceResponse) -> list[BankTransfer]:
 
 def needs_explanation(transfer: BankTransfer) -> bool:
     """Return whether the gateway has refused, or would refuse, to dismiss an entry of a payout."""
-    return transfer.state in PAYOUT_FAULTS and not transfer.can_dismiss_with_others
+    return State(transfer.state) in PAYOUT_FAULTS and not transfer.can_dismiss_with_others
 
 
 def list_resolvable_ids(found: pb.GetPayoutEvidenceResponse) -> list[str]:

@@ -24,7 +24,7 @@ from nodes.gateway.services.payments.lookup import find_original, parse_id
 from nodes.gateway.services.payments.operator_orders import parse_change, parse_order
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
 from nodes.gateway.services.payments.views import encode_payments
-from nodes.gateway.services.payouts.evidence import check_cash_payout
+from nodes.gateway.services.payout_evidence.stops import check_cash_payout
 from nodes.gateway.services.proposals.action import runs
 from nodes.gateway.services.users.claims import record_claims
 from nodes.gateway.services.users.offboarding import erase_people

@@ -16,7 +16,7 @@ from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.bulk_funding.attempts import scan_committed
 from nodes.gateway.services.payments.lookup import find_window
-from nodes.gateway.services.payouts.evidence import require_startable
+from nodes.gateway.services.payout_evidence.stops import require_startable
 from nodes.gateway.services.settlement.accounts import list_window_accounts
 from nodes.rpc.errors import FailedPrecondition
 from nodes.storage.copy import pages

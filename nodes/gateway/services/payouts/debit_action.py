@@ -10,8 +10,8 @@ from nodes.core.closed_loop.payouts import Payout, state_of
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.people import read_owner_names
+from nodes.gateway.services.payout_evidence.stops import describe_entry
 from nodes.gateway.services.payouts.debits import check_explanation, read_explanation
-from nodes.gateway.services.payouts.evidence import describe_entry
 from nodes.gateway.services.proposals.action import Action, Description, Scope, warn
 from nodes.gateway.services.proposals.premises import Premises
 from nodes.rpc.errors import FailedPrecondition

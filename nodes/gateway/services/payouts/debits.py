@@ -29,9 +29,9 @@ from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.bank_statements.outcomes import encode_items, find_items, read_items
 from nodes.gateway.services.bank_statements.payouts import match_recorded_entries
 from nodes.gateway.services.payments.submitter import actor_of
+from nodes.gateway.services.payout_evidence.stops import ENTRIES_MAX, describe_entry, read_review
 from nodes.gateway.services.payouts import wallets
 from nodes.gateway.services.payouts.codec import payout_to_proto
-from nodes.gateway.services.payouts.evidence import ENTRIES_MAX, describe_entry, read_review
 from nodes.gateway.services.payouts.resolutions import Resolver
 from nodes.gateway.services.payouts.selection import PAYOUTS_MAX, explain_problems
 from nodes.gateway.services.proposals.action import after_first_commit

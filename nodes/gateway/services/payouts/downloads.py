@@ -16,8 +16,8 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import parse_actor
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.payments.submitter import actor_of
+from nodes.gateway.services.payout_evidence.stops import require_no_open_entries
 from nodes.gateway.services.payouts.codec import downloads_to_proto
-from nodes.gateway.services.payouts.evidence import require_no_open_entries
 from nodes.gateway.services.payouts.pain import digest_file, write_file
 from nodes.rpc.context import current_caller
 from nodes.rpc.errors import DataLoss, FailedPrecondition, NotFound, Unavailable

@@ -31,8 +31,8 @@ from nodes.gateway.fields import parse_field
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.bulk_funding.payouts import find_owed
 from nodes.gateway.services.bulk_funding.preview import read_bank
+from nodes.gateway.services.payout_evidence.stops import require_plannable
 from nodes.gateway.services.payouts.codec import run_to_proto
-from nodes.gateway.services.payouts.evidence import require_plannable
 from nodes.gateway.services.payouts.records import (
     PAGE,
     describe_payouts,

@@ -12,9 +12,9 @@ from nodes.core.closed_loop.payouts import Payout, PayoutResolution, PayoutState
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.people import read_owner_names
+from nodes.gateway.services.payout_evidence.returns import check_evidence
 from nodes.gateway.services.payouts import wallets
 from nodes.gateway.services.payouts.freezes import find_frozen_out
-from nodes.gateway.services.payouts.returns import check_evidence
 from nodes.gateway.services.payouts.selection import (
     Selection,
     check_loss_is_stated,

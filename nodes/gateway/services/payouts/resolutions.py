@@ -32,10 +32,10 @@ from nodes.gateway.services.bank_statements.payouts import match_recorded_entrie
 from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
+from nodes.gateway.services.payout_evidence.returns import check_evidence
 from nodes.gateway.services.payouts import wallets
 from nodes.gateway.services.payouts.codec import payout_to_proto
 from nodes.gateway.services.payouts.freezes import find_frozen_out, list_status_changes
-from nodes.gateway.services.payouts.returns import check_evidence
 from nodes.gateway.services.payouts.selection import (
     Selection,
     check_loss_is_stated,
@@ -98,7 +98,10 @@ class Resolver:
                 if request.loss_minor and not (approval and approval.is_finishing):
                     found = await wallets.forecast(self.engine, selection, self.currency)
                     found.require_loss(request.loss_minor, self.currency)
-                facts = {"resolution": selection.resolution.name, "payouts": [payout.id for payout in left]}
+                facts: dict[str, object] = {
+                    "resolution": selection.resolution.name,
+                    "payouts": [payout.id for payout in left],
+                }
                 facts |= {"loss_minor": request.loss_minor, "unrelated_debits": [*request.unrelated_debit_ids]}
                 self._audit.record(caller, "resolve_payouts", actor=request.actor, reason=request.reason, **facts)
             transfers = await wallets.read_open_transfers(self.engine, left)

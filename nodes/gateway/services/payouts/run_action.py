@@ -17,7 +17,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.payments.payout_labels import find_month
-from nodes.gateway.services.payouts.evidence import describe_review, require_plannable
+from nodes.gateway.services.payout_evidence.stops import describe_review, require_plannable
 from nodes.gateway.services.payouts.records import read_payouts, require_run
 from nodes.gateway.services.payouts.runs import abandon_run, check_plan, require_started
 from nodes.gateway.services.proposals.action import (

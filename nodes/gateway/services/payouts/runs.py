@@ -29,7 +29,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.bulk_funding.attempts import Series, load_series
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.bulk_funding.payouts import find_owed, payout_lock
-from nodes.gateway.services.payouts.evidence import require_startable
+from nodes.gateway.services.payout_evidence.stops import require_startable
 from nodes.gateway.services.payouts.pain import digest_file, write_file
 from nodes.gateway.services.payouts.records import PAGE, load_payees, load_started_runs, read_payouts, require_run
 from nodes.gateway.services.proposals.action import after_first_commit

@@ -20,7 +20,7 @@ from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.bank_statements.outcomes import Item, page_open_items
 from nodes.gateway.services.bulk_funding.attempts import Series, load_series
-from nodes.gateway.services.payouts.evidence import find_missing_statements
+from nodes.gateway.services.payout_evidence.stops import find_missing_statements
 from nodes.gateway.services.payouts.freezes import find_frozen_out
 from nodes.gateway.services.payouts.selection import Selection
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, Unavailable

@@ -16,7 +16,7 @@ from nodes.core.closed_loop.batches import limit, shorten
 from nodes.core.closed_loop.payout_resolutions import UNPAID
 from nodes.core.closed_loop.payouts import Payout, PayoutResolution
 from nodes.gateway.batch import ReadState
-from nodes.gateway.services.payouts.evidence import ENTRIES_MAX, describe_entry
+from nodes.gateway.services.payout_evidence.stops import ENTRIES_MAX, describe_entry
 from nodes.rpc.errors import FailedPrecondition
 
 _VIOLATIONS_MAX = 20
@@ -67,7 +67,7 @@ async def check_evidence(request: ResolvePayoutsRequest, payouts: Sequence[Payou
     for group in by_bank.values():
         debits = await _Debits.read(group, state)
         warnings += await _check_returns([it for it in group if it.return_entry_id], debits, state)
-        if request.resolution in UNPAID:
+        if PayoutResolution(request.resolution) in UNPAID:
             warnings += await _check_unpaid(group, debits, {*request.unrelated_debit_ids}, state)
         elif PayoutResolution(request.resolution) is PayoutResolution.PAID_BY_HAND:
             # The answer for a payout in doubt describes the past, and pays nobody.
