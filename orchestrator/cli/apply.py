@@ -86,24 +86,26 @@ def apply(
     from interbank import OutcomeUnknown, TlsError, Unavailable
     from interbank.errors import SnapshotExpired
     from orchestrator.admin.monitoring.drift import check_changed_settings
-    from orchestrator.admin.registry.apply import Confirm, apply_declarations, wait_for_gateway
+    from orchestrator.admin.registry.apply import apply_at_start, wait_for_gateway
     from orchestrator.admin.registry.users import is_running
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.deploy.first_start import apply_first_start
 
     if backups and dry_run:
         raise click.UsageError("--first-start and --dry-run cannot be combined")
+    if start_id and dry_run:
+        raise click.UsageError("--start-id and --dry-run cannot be combined")
     config = load_config(folder.config)
     try:
         if start_id:
             wait_for_gateway(config, _START_TIMEOUT_S)
         if backups:
             applied = apply_first_start(config, actor, backups, lambda line: click.echo(line, err=True))
+        elif start_id:
+            applied = apply_at_start(config, actor, start_id)
         else:
-            confirm: Confirm | None = None if add_only or start_id else (lambda _: None) if yes else _ask
-            applied = apply_declarations(config, actor, dry_run=dry_run, start_id=start_id, confirm=confirm)
-            if not start_id:
-                applied = offer_mail(config, actor, applied, is_agreed=trust_addresses, dry_run=dry_run)
+            applied = _run_job(config, actor, add_only=add_only, dry_run=dry_run, yes=yes)
+            applied = offer_mail(config, actor, applied, is_agreed=trust_addresses, dry_run=dry_run)
     except (Unavailable, OutcomeUnknown, SnapshotExpired, TlsError) as cause:  # the third: ABORTED
         message = f"{cause}; the files may not have been applied, so run `cluster apply` again"
         error = click.ClickException(message if is_running(config) else f"{message}, after `cluster up`")
@@ -128,6 +130,16 @@ def apply(
     )
 
 
+def _run_job(config: "ClusterConfig", actor: str, *, add_only: bool, dry_run: bool, yes: bool) -> "Applied":
+    from orchestrator.admin.registry import apply as jobs
+
+    if add_only:
+        return jobs.preview_additions(config, actor) if dry_run else jobs.apply_additions(config, actor)
+    if dry_run:
+        return jobs.preview_overwrite(config, actor)
+    return jobs.apply_overwrite(config, actor, (lambda _: None) if yes else _ask)
+
+
 def _ask(plan: "Applied") -> None:
     click.echo("\n".join([*describe_changes(plan.changes), *plan.notes]), err=True)
     has_warnings = plan.may_refuse_accounts or any(change.warnings for change in plan.changes)
@@ -144,7 +156,7 @@ def offer_mail(
     config: "ClusterConfig", actor: str, applied: "Applied", *, is_agreed: bool = False, dry_run: bool = False
 ) -> "Applied":
     """Ask at a terminal whether existing addresses may become credentials, and add the outcome to ``applied``."""
-    from orchestrator.admin.registry.apply import trust_addresses
+    from orchestrator.admin.registry.settings import trust_addresses
 
     if not applied.untrusted_addresses:
         return applied

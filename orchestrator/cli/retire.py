@@ -47,7 +47,7 @@ def retire(
     """
     from interbank.names import normalize_bank
     from interbank.v1.admin_pb2 import RetireBankRequest
-    from orchestrator.admin.registry.apply import note_applied
+    from orchestrator.admin.registry.settings import note_applied
     from orchestrator.admin.retire import retire_bank
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.config.topology import delivery_hint

@@ -18,7 +18,7 @@ from nodes.common.waiting import backoff_s
 from nodes.core.process_names import GATEWAY
 from nodes.telemetry.warning_codes import WarningCode
 from orchestrator.admin.client import connect_member
-from orchestrator.admin.registry.apply import Applied, apply_declarations
+from orchestrator.admin.registry.apply import Applied, apply_additions
 from orchestrator.config.topology import ClusterConfig
 
 _MARKER = ".applied"
@@ -34,7 +34,7 @@ def apply_first_start(config: ClusterConfig, actor: str, backups: Path, report: 
     started_s, reported = time.monotonic(), ""
     while True:
         try:
-            applied = apply_declarations(config, actor) if _is_new(config, backups) else Applied([], [])
+            applied = apply_additions(config, actor) if _is_new(config, backups) else Applied([], [])
             break
         except (Unavailable, OutcomeUnknown) as error:
             if reported != (reported := str(error)):

@@ -17,7 +17,7 @@ import pytest
 
 from interbank.names import PeerKind
 from orchestrator.admin.client import connect_gateway
-from orchestrator.admin.registry.apply import declare_settings
+from orchestrator.admin.registry.settings import declare_settings
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
 from tests.support import camt

@@ -19,7 +19,7 @@ from interbank import MandateTerms
 from interbank.v1 import activation_pb2, admin_pb2, api_key_pb2, passkey_pb2, payment_pb2
 from nodes.rpc.context import PASSKEY_CREDENTIAL_KEY
 from orchestrator.admin.client import connect_gateway
-from orchestrator.admin.registry.apply import _declare_user
+from orchestrator.admin.registry.declared_users import _declare_user
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.users import parse_declared
 from orchestrator.lab.harness.cluster import ClusterHandle

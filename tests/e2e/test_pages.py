@@ -39,7 +39,7 @@ from nodes.web.customers.app import create_app
 from nodes.web.customers.merchant.sale import Seller
 from nodes.web.staff.app import ALL_SCREENS
 from orchestrator.admin.client import connect_gateway
-from orchestrator.admin.registry.apply import apply_declarations
+from orchestrator.admin.registry.apply import apply_additions
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
 from tests.support.authenticator import Authenticator
@@ -124,11 +124,11 @@ def applied(cluster, setting):
     """Apply an additional line of cluster.yaml to the gateway, until the block ends."""
     path = cluster.folder / "changed.yaml"
     path.write_text((cluster.folder / "cluster.yaml").read_text() + setting)
-    apply_declarations(load_config(path), "dave")
+    apply_additions(load_config(path), "dave")
     try:
         yield
     finally:
-        apply_declarations(cluster.config.model_copy(update={"second_approver": False}), "dave")
+        apply_additions(cluster.config.model_copy(update={"second_approver": False}), "dave")
 
 
 @pytest.fixture

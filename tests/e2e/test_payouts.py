@@ -21,7 +21,7 @@ from nodes.core.closed_loop.batches import payout_row
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.bulk_funding.attempts import Series
 from orchestrator.admin.client import connect_gateway
-from orchestrator.admin.registry.apply import apply_declarations
+from orchestrator.admin.registry.apply import apply_additions
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
 from tests.support.browser import PHONE, assert_accessible, button, look_at
@@ -124,11 +124,11 @@ def paid(cluster, run):
 @contextmanager
 def second_operator(cluster):
     operator = log_in(cluster, add_user(cluster, "ROLE_OPERATOR"))
-    apply_declarations(cluster.config.model_copy(update={"second_approver": True}), "dave")
+    apply_additions(cluster.config.model_copy(update={"second_approver": True}), "dave")
     try:
         yield operator
     finally:
-        apply_declarations(cluster.config.model_copy(update={"second_approver": False}), "dave")
+        apply_additions(cluster.config.model_copy(update={"second_approver": False}), "dave")
 
 
 @pytest.mark.ci

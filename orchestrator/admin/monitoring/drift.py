@@ -9,7 +9,7 @@ from contextlib import suppress
 from nodes.control.client import Nodes, SupervisorNotRunning, fetch_supervisor
 from nodes.telemetry.warning_codes import NodeWarning, WarningCode
 from orchestrator.admin.client import connect_gateway
-from orchestrator.admin.registry.apply import declare_settings, list_changed_elsewhere
+from orchestrator.admin.registry.settings import declare_settings, list_changed_elsewhere
 from orchestrator.config.passkey_hosts import check_passkey_hosts
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.supervisor.lifecycle.planner import addable_banks, cluster_settings

@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from nodes.common.errors import CommandError
-from orchestrator.admin.registry.apply import note_applied
+from orchestrator.admin.registry.settings import note_applied
 from orchestrator.backup.keys import find_keys
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder

@@ -33,10 +33,10 @@ def gateway_without(*banks):
         ("settlement positions", "money.settlement.current_settlement", {9: settlement(1, {"SBI": "down"})}),
         (
             "apply",
-            "registry.apply.apply_declarations",
+            "registry.apply.apply_overwrite",
             {1: FailedPrecondition("refused"), 7: OutcomeUnknown("lost")},
         ),
-        ("apply", "registry.apply.apply_declarations", {7: Unavailable("down"), 130: KeyboardInterrupt()}),
+        ("apply", "registry.apply.apply_overwrite", {7: Unavailable("down"), 130: KeyboardInterrupt()}),
         ("status", "monitoring.status.describe_nodes", {64: Unavailable("down"), 130: KeyboardInterrupt()}),
     ],
 )

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from contextlib import nullcontext
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -13,6 +14,7 @@ from nodes.common.errors import CommandError
 from nodes.rpc.errors import FailedPrecondition
 from nodes.security.demo_passwords import DEMO_HASHES
 from orchestrator.admin.registry import apply as module
+from orchestrator.admin.registry import declared_users, opening_balances, settings
 from orchestrator.cli.apply import describe_changes
 from orchestrator.config.cluster_yaml import load_config
 from tests.support.gateway.fixtures import administered as administered
@@ -39,19 +41,22 @@ async def apply(administered, tmp_path, monkeypatch):
             raise ConnectionError
         return call("ApplyUsers", request)
 
-    async def apply(names, mode=0o600, fields=(), **options):
+    async def apply(names, mode=0o600, fields=(), confirm=lambda _: None, dry_run=False):
         users = [{"name": name, "role": "customer", "password_hash": cached_hash("secret")} for name in names]
         (tmp_path / "users.json").write_text(json.dumps({"users": [user | dict(fields) for user in users]}))
         (tmp_path / "users.json").chmod(mode)
         apply.pages, config = [], load_config(tmp_path / "cluster.yaml")
-        options = {"confirm": lambda _: None} | options
-        apply.result = await asyncio.to_thread(module.apply_declarations, config, "priya", **options)
+        if confirm:
+            job = module.preview_overwrite if dry_run else partial(module.apply_overwrite, confirm=confirm)
+        else:
+            job = module.preview_additions if dry_run else module.apply_additions
+        apply.result = await asyncio.to_thread(job, config, "priya")
         return {each.name: each.description for each in apply.result.changes}
 
     apply.fails_at = 0
     client = SimpleNamespace(apply_users=apply_users, apply_banks=lambda request: call("ApplyBanks", request))
     monkeypatch.setattr(module, "connect_gateway", lambda _: nullcontext(client))
-    monkeypatch.setattr(module, "_PAGE_USERS", 2)
+    monkeypatch.setattr(declared_users, "_PAGE_USERS", 2)
     monkeypatch.setattr("nodes.gateway.services.users.service.USERS_PAGE", 2)
     (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1001}}")
     await administered.start()
@@ -211,13 +216,13 @@ async def test_the_plan_has_the_notes_and_says_whether_the_new_money_fits_under_
 ):
     opened = admin_pb2.User(name="user00", accounts=[{"bank": "HDFC"}])
     statuses = {"HDFC": BankStatus(ceiling_room_minor=room_minor)} if room_minor else {}
-    monkeypatch.setattr(module, "list_users", lambda _: [opened])
-    monkeypatch.setattr(module, "query_banks", lambda *_: (statuses, {}))
+    monkeypatch.setattr(opening_balances, "list_users", lambda _: [opened])
+    monkeypatch.setattr(opening_balances, "query_banks", lambda *_: (statuses, {}))
     plans = []
     await apply(["a", "b", "user00"], fields={"accounts": {"HDFC": 7}}, confirm=plans.append)
     assert ("₹14.00" in plans[0].notes[-1], "WARNING" in plans[0].notes[-1]) == (True, is_warned)
     assert plans[0].may_refuse_accounts is is_warned
-    monkeypatch.setattr(module, "_running_banks", lambda _: [])
+    monkeypatch.setattr(settings, "_running_banks", lambda _: [])
     await apply(["a"], confirm=plans.append)
     assert apply.result.notes[0] in plans[1].notes
 
