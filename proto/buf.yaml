@@ -8,7 +8,6 @@ lint:
 breaking:
   use:
     - FILE
-  except:
-    # The releases up to 2.0.0 lack these options. tests/compatibility/test_proto_options.py pins their values.
-    - FILE_SAME_GO_PACKAGE
-    - FILE_SAME_JAVA_PACKAGE
+    # tests/compatibility/removed.txt lists the deletions that `make check` allows. Each must also be reserved.
+    - FIELD_NO_DELETE_UNLESS_NAME_RESERVED
+    - FIELD_NO_DELETE_UNLESS_NUMBER_RESERVED

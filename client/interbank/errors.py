@@ -32,8 +32,6 @@ GATEWAY = "the gateway"
 """The name that error messages use for the gateway. They refer to a bank by the bank's own name."""
 CERTIFICATE_FIELD = "certificate"
 """The field name that a node reports in a violation when it rejects the caller's certificate."""
-RETRY_ADVICE = "; the payment was not started, retry with the same id"
-"""The advice that ends a refusal. Gateways and clients up to release 3.1 have only these words to mark it."""
 
 _DETAILS_KEY = "grpc-status-details-bin"
 # gRPC reports all connection failures as UNAVAILABLE. Only these parts of its messages distinguish them.
@@ -69,7 +67,7 @@ class ClientError(Exception):
         super().__init__(message)
         self.message = message
         """The description of the failure. ``str(error)`` adds the payment ID and whether money may have moved."""
-        self.brief_message = message.removesuffix(RETRY_ADVICE)
+        self.brief_message = message
         """The message without the gateway's advice to retry, for a program that retries by itself."""
         self.retry_after_s = retry_after_s
         """How long the gateway asked the client to wait before retrying, in seconds, or None if it did not say."""

@@ -156,7 +156,7 @@ async def download_ledger(client: NodeClient, bank: str, target: Database) -> No
         start = await store.chain_head()
     try:
         number = 2**62 + secrets.randbits(62)  # A gateway counts its snapshots from 1.
-        first = await _create_snapshot(client, bank, number)
+        first = await _create_snapshot(client, number)
         head = first.created.head
         node = _LedgerReader(bank, client, operator_pb2.CreateSnapshotResponse(snapshot_number=number), head)
         if start.number:
@@ -177,13 +177,11 @@ async def download_ledger(client: NodeClient, bank: str, target: Database) -> No
         raise Internal(escape_unprintable(f"the ledger of {bank} cannot be copied: {cause}")) from error
 
 
-async def _create_snapshot(client: NodeClient, bank: str, number: int) -> pb.ReadSnapshotResponse:
+async def _create_snapshot(client: NodeClient, number: int) -> pb.ReadSnapshotResponse:
     deadline_s = time.monotonic() + _DEAD_STREAM_S
     while True:
         try:
             return client.read_state(pb.ReadSnapshotRequest(snapshot_number=number, create=True))
-        except SnapshotExpired as error:  # A bank of release 2.0 ignores `create`.
-            raise Unavailable(f"{bank} cannot be read without a gateway: upgrade it to release 3.0") from error
         except FailedPrecondition:
             if time.monotonic() >= deadline_s:
                 raise
@@ -229,7 +227,6 @@ def _fetch_side_tables(gateway: NodeClient) -> dict[str, list[Any]]:
 
 def _fetch_summaries(gateway: NodeClient) -> Iterator[bytes]:
     def fetch(after: TurnoverKey) -> SummaryPage:
-        # A gateway of release 3.1.0 or earlier sends its state instead, which reads as a page without sums.
         response = gateway.read_state(pb.ReadSnapshotRequest(summaries_after=pb.TurnoverKey(**after._asdict())))
         return _decode(GATEWAY, response.page, SummaryPage)
 

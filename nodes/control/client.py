@@ -64,7 +64,7 @@ def token_path(path: Path) -> Path:
 
 
 def read_token(path: Path) -> str:
-    """Return the token for the socket at ``path``, or nothing: the supervisor of release 3.0 has none."""
+    """Return the token for the socket at ``path``, or an empty string if it cannot be read."""
     try:
         return token_path(path).read_text(errors="replace")
     except OSError:

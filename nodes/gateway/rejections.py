@@ -1,6 +1,5 @@
 """The errors with which the gateway answers a transaction that the coordinator did not start."""
 
-from interbank.errors import RETRY_ADVICE
 from interbank.v1 import payment_pb2
 from nodes.core.coordinator import (
     Answer,
@@ -54,6 +53,6 @@ def rejection_error(answer: Answer) -> RpcError:  # noqa: PLR0911 - one for each
 
 
 def _not_started(cause: str) -> Unavailable:
-    error = Unavailable(cause, (), RETRY_AFTER_S, advice=RETRY_ADVICE.removeprefix("; "))
+    error = Unavailable(cause, (), RETRY_AFTER_S, advice="the payment was not started, retry with the same id")
     error.details = [payment_pb2.PayError(brief_message=cause)]
     return error

@@ -11,10 +11,11 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, model_validator
 
-from orchestrator import MOVED_CONNECTORS
-
 EXAMPLE = "example"
 _HTTP_CONNECTOR = "interbank.http_connector:HttpConnector"
+_RENAMED_CONNECTORS = {
+    "orchestrator.example.plain_ledger:PlainLedger": "orchestrator.lab.examples.plain_ledger:PlainLedger"
+}
 _TLS_FILES = ("ca", "certificate", "key")
 _FORMS = "write `example`, a block with `connector`, or a block with `url`, `ca`, `certificate` and `key`"
 _SECRET_NAME = re.compile(r"(.*_)?(password|passwd|passphrase|secret|token|api_key)", re.IGNORECASE)
@@ -27,7 +28,9 @@ def _parse_connector(text: str) -> str:
         raise ValueError(
             "must have the form module:name, such as my_ledger:Ledger for the class Ledger in my_ledger.py"
         )
-    return MOVED_CONNECTORS.get(text, text)
+    if renamed := _RENAMED_CONNECTORS.get(text):
+        raise ValueError(f"names a connector that has been renamed: write {renamed}")
+    return text
 
 
 def _parse_url(text: str) -> str:

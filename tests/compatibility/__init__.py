@@ -9,6 +9,9 @@
     outbox.db.gz             an outbox with a committed payment, and one whose outcome is unknown
     recovery/                its commit log and its backups, without private keys
     responses.json.gz        its HTTP API's responses by path, the facts of `treasury`, and ids and API keys
+
+The two descriptions of the APIs exist from 3.2 on. removed.txt lists what has been deleted from the gRPC API
+since, in the words of `buf breaking`, and `make check` allows no other break.
 """
 
 from pathlib import Path

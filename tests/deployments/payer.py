@@ -5,7 +5,7 @@ import time
 from collections import Counter
 from dataclasses import dataclass
 
-from tests.deployments.rig import OLD, Host
+from tests.deployments.rig import CLIENT, Host
 from tests.support.logs import read_lines
 
 _PROGRAM = "/opt/payer/.venv/bin/python -P /recipes/paying.py"
@@ -31,7 +31,7 @@ def contradictions(answers: list[Answer], committed: set[str]) -> list[Answer]:
 
 
 class Payer:
-    """Pays 0.01 from alice@ICICI to bob@HDFC twice a second, with the old release's client library.
+    """Pays 0.01 from alice@ICICI to bob@HDFC twice a second, with the client library of the release `CLIENT`.
 
     The state is in the rig's shared directory under ``name``, so each cluster needs a name of its own.
     """
@@ -52,7 +52,7 @@ class Payer:
         """Start or restart paying through a gateway. The client retries each payment for ``timeout`` seconds."""
         self.stop()
         if self._host.attempt("test -e /opt/payer/.venv").returncode:
-            self._host.install(OLD, "/opt/payer")
+            self._host.install(CLIENT, "/opt/payer")
         (self._folder / "address").write_text(address)
         (self._folder / "stop").unlink()
         self._host.run(f"exec 9> running; flock 9; setsid -f {_PROGRAM} pay {timeout} >> log 2>&1", self._cwd)

@@ -24,7 +24,9 @@ OLD, NEW = "2.0", "new"
 OLD_COMMIT = "c767c733"
 UNPACKAGED = "3.1"
 """The last release without a Debian package. Only `Host.check_out` accepts it."""
-_UNPACKAGED_COMMIT = "2830091d"
+CLIENT = "3.2"
+"""The oldest release whose client library must keep working."""
+_COMMITS = {OLD: OLD_COMMIT, UNPACKAGED: "2830091d", CLIENT: "6b6b0ea41"}
 
 HERE = Path(__file__).resolve().parent
 NOW = "date -u +%FT%T.%6NZ"
@@ -167,11 +169,10 @@ class Host:
 
     def check_out(self, release: str, at: str) -> None:
         """Replace the source files at ``at`` with the files of a release."""
-        archive = {
-            OLD: f"git -c tar.umask=022 archive {OLD_COMMIT} ':!tests'",
-            UNPACKAGED: f"git -c tar.umask=022 archive {_UNPACKAGED_COMMIT} ':!tests'",
-            NEW: "git ls-files -zco --exclude-standard ':!tests' | tar -c --null --ignore-failed-read -T -",
-        }[release]
+        if release == NEW:
+            archive = "git ls-files -zco --exclude-standard ':!tests' | tar -c --null --ignore-failed-read -T -"
+        else:
+            archive = f"git -c tar.umask=022 archive {_COMMITS[release]} ':!tests'"
         with tempfile.TemporaryDirectory(dir=self.rig.share) as folder:
             _call("bash", "-o", "pipefail", "-c", f"{archive} | tar -xC {folder}")
             options = "-a --mkpath --chmod=a+rX --chown=0:0 --delete --exclude=/.venv --filter='-p __pycache__'"
@@ -207,7 +208,7 @@ def _download() -> None:
 
 def _requirements(release: str) -> str:
     path = "requirements/runtime.txt"
-    return (ROOT / path).read_text() if release == NEW else _call("git", "show", f"{OLD_COMMIT}:{path}")
+    return (ROOT / path).read_text() if release == NEW else _call("git", "show", f"{_COMMITS[release]}:{path}")
 
 
 def download_wheels(release: str, python: str, folder: Path) -> None:

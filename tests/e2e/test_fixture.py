@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with Cluster(tmp_path_factory.mktemp("fixture"), ROOT / "cluster", web=True) as cluster:
+    with Cluster(tmp_path_factory.mktemp("fixture"), ROOT / "cluster") as cluster:
         config = cluster.folder / "cluster.yaml"
         config.write_text(config.read_text().replace("  ICICI:\n", "  ICICI:\n    ceiling: 250000\n"))
         cluster.up()

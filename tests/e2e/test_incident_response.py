@@ -320,7 +320,11 @@ def test_apply_undoes_a_users_file_that_a_thief_sent_under_the_real_files_digest
     with connect_gateway(config) as gateway:
         query = admin_pb2.ApplyBanksRequest(currency="INR", actor="thief", banks=[{"name": "HDFC"}], dry_run=True)
         digest = gateway.apply_banks(query).users_digest
-        gateway.apply_users(admin_pb2.ApplyUsersRequest(actor="thief", digest=digest, users=forged, is_last=True))
+        request = admin_pb2.ApplyUsersRequest(actor="thief", digest=digest, users=forged, is_last=True)
+        request.mode, request.dry_run = admin_pb2.APPLY_MODE_OVERWRITE, True
+        request.confirmed.extend(change.id for change in gateway.apply_users(request).changes)
+        request.dry_run = False
+        gateway.apply_users(request)
     assert [change["name"] for change in cluster.report("apply", "--yes")["changes"]] == ["eve"]
 
 

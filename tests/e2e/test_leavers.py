@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from interbank.v1.admin_pb2 import ChangeUserRequest
+from interbank.v1.payout_pb2 import PAYOUT_RESOLUTION_PAID_BY_HAND, ResolvePayoutsRequest
 from orchestrator.admin.client import connect_gateway
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
@@ -52,7 +52,9 @@ def test_members_leave_and_only_the_one_who_was_paid_is_erased_a_month_later(tmp
         cluster.run("user", "leave", "m1", "m2", "--reason", "graduated")
         cluster.run("audit")
         with connect_gateway(load_config(files.config)) as gateway:
-            gateway.change_user(ChangeUserRequest(name="m1", paid_minor=500, actor="dave", reason="in cash"))
+            [owed] = gateway.list_payouts(user="m1")
+            paid = {"resolution": PAYOUT_RESOLUTION_PAID_BY_HAND, "actor": "dave", "reason": "in cash"}
+            gateway.resolve_payouts(ResolvePayoutsRequest(payout_ids=[owed.id], **paid))
 
             def has_name():
                 return bool(gateway.list_users(prefix="m1").users[0].display_name)

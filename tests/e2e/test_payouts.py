@@ -17,7 +17,7 @@ from playwright.sync_api import expect
 
 from interbank import NotStarted
 from interbank.v1.admin_pb2 import AddUserRequest
-from nodes.core.closed_loop.batches import payout_row
+from nodes.core.closed_loop.batches import Row, payout_row_id
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.bulk_funding.attempts import Series
 from orchestrator.admin.client import connect_gateway
@@ -160,7 +160,6 @@ def test_a_stall_is_paid_once_and_a_repeated_download_is_warned_of_first(cluster
     assert [*read_rows(warned.form("/file").submit(known_downloads="1"))] == [first]
     assert first not in offers(cluster, window)
     assert offers(cluster, close_window(cluster))[first] == "₹30.00"
-    assert cluster.eve.get(f"{window}/payouts").follow().status == 200
 
 
 @pytest.mark.ci
@@ -219,7 +218,7 @@ def test_the_rows_of_a_list_can_be_marked_as_cash(cluster):
 @pytest.mark.ci
 def test_neither_a_list_nor_a_single_withdrawal_can_pass_for_a_payout(cluster):
     cashier, window = add_stall(cluster, "10", is_cashier=True), close_window(cluster)
-    row = payout_row(int(window.rpartition("/")[2]), cashier, 1000, 1)
+    row = Row(cashier, 1000, "Payout for window 1", payout_row_id(int(window.rpartition("/")[2]), cashier))
     (path := cluster.folder / "cash.csv").write_text(f"id,account,amount\n{row.row_id},{cashier},10\n")
     preview, answer = upload_list(cluster, path.read_text(), reason=row.reason)
     assert (preview.status, answer) == (400, None)

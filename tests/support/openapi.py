@@ -17,7 +17,6 @@ def breaking_changes(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
     """Return a line for each. Bounds, patterns and defaults are not compared.
 
     A new shape beside a known one, such as a new type of event, is an addition, as a new value of an enum is.
-    An operation or a schema that ``old`` marks as deprecated may be removed.
     """
     known = {f"#/components/schemas/{name}" for name in old["components"]["schemas"]}
     schemas = new["components"]["schemas"]
@@ -37,18 +36,7 @@ def breaking_changes(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
         is_known_input = place[:-1] in before and place[1] != "response"
         if is_known_input and "required" in now - before.get(place, set()):
             found.append((place, "is now required"))
-    allowed = {(place, "was removed") for place in _deprecated(old)}
-    return sorted(f"{' '.join(place)} {change}" for place, change in set(found) - allowed)
-
-
-def _deprecated(document: dict[str, Any]) -> Iterator[Place]:
-    for name, schema in document["components"]["schemas"].items():
-        if schema.get("deprecated"):
-            yield "schema", name
-    for path, operations in document["paths"].items():
-        for method, operation in operations.items():
-            if operation.get("deprecated"):
-                yield (f"{method.upper()} {path}",)
+    return sorted(f"{' '.join(place)} {change}" for place, change in set(found))
 
 
 def _describe(document: dict[str, Any], known: set[str]) -> dict[Place, set[str]]:

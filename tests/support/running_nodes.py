@@ -245,7 +245,10 @@ class RunningNodes:
     def apply(self, at: str = "gateway", start_id: str = "") -> admin_pb2.ApplyBanksResponse:
         """Apply ``users``, which must fit into a page, and ``banks``. It does not wait for accounts to open."""
         with self.admin(at) as admin:
-            admin.apply_users(users_request(self.users.values()))
+            request = users_request(self.users.values(), mode=admin_pb2.APPLY_MODE_OVERWRITE, dry_run=True)
+            request.confirmed.extend(change.id for change in admin.apply_users(request).changes)
+            request.dry_run = False
+            admin.apply_users(request)
             return admin.apply_banks(banks_request(self._addressed_banks(), start_id=start_id))
 
     def change_user(self, name: str, at: str = "gateway", **fields: Any) -> admin_pb2.User:

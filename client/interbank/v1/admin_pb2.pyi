@@ -99,9 +99,7 @@ class _ApplyMode:
 class _ApplyModeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_ApplyMode.ValueType], builtins.type):
     DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
     APPLY_MODE_UNSPECIFIED: _ApplyMode.ValueType  # 0
-    """For clients of release 2.0, which cannot ask for confirmation. Only the fields that were edited since the
-    last apply are written. The two limits count as one field.
-    """
+    """No mode. The call fails with `INVALID_ARGUMENT`."""
     APPLY_MODE_ADD: _ApplyMode.ValueType  # 1
     """Adds the users and accounts that the gateway has never had, and changes nothing else."""
     APPLY_MODE_OVERWRITE: _ApplyMode.ValueType  # 2
@@ -111,9 +109,7 @@ class ApplyMode(_ApplyMode, metaclass=_ApplyModeEnumTypeWrapper):
     """What `ApplyUsers` may do to the users who already exist."""
 
 APPLY_MODE_UNSPECIFIED: ApplyMode.ValueType  # 0
-"""For clients of release 2.0, which cannot ask for confirmation. Only the fields that were edited since the
-last apply are written. The two limits count as one field.
-"""
+"""No mode. The call fails with `INVALID_ARGUMENT`."""
 APPLY_MODE_ADD: ApplyMode.ValueType  # 1
 """Adds the users and accounts that the gateway has never had, and changes nothing else."""
 APPLY_MODE_OVERWRITE: ApplyMode.ValueType  # 2
@@ -452,7 +448,6 @@ class DeclaredUser(google.protobuf.message.Message):
     ROLE_FIELD_NUMBER: builtins.int
     PASSWORD_HASH_FIELD_NUMBER: builtins.int
     IS_DISABLED_FIELD_NUMBER: builtins.int
-    DISABLED_AT_FIELD_NUMBER: builtins.int
     LIMITS_FIELD_NUMBER: builtins.int
     ACCOUNTS_FIELD_NUMBER: builtins.int
     MERCHANT_FIELD_NUMBER: builtins.int
@@ -468,8 +463,6 @@ class DeclaredUser(google.protobuf.message.Message):
     """
     is_disabled: builtins.bool
     """If true, the user cannot log in."""
-    disabled_at: builtins.str
-    """Ignored. Clients of release 2.0 may send it."""
     display_name: builtins.str
     """A display name, which is set only if the user has this password hash and has never had a display name."""
     @property
@@ -497,7 +490,6 @@ class DeclaredUser(google.protobuf.message.Message):
         role: interbank.v1.access_pb2.Role.ValueType = ...,
         password_hash: builtins.str = ...,
         is_disabled: builtins.bool = ...,
-        disabled_at: builtins.str = ...,
         limits: Global___UserLimits | None = ...,
         accounts: collections.abc.Iterable[Global___UserAccount] | None = ...,
         merchant: Global___Merchant | None = ...,
@@ -505,7 +497,7 @@ class DeclaredUser(google.protobuf.message.Message):
         display_name: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["limits", b"limits", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "disabled_at", b"disabled_at", "display_name", b"display_name", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "name", b"name", "omitted", b"omitted", "password_hash", b"password_hash", "role", b"role"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "display_name", b"display_name", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "name", b"name", "omitted", b"omitted", "password_hash", b"password_hash", "role", b"role"]) -> None: ...
 
 Global___DeclaredUser: typing_extensions.TypeAlias = DeclaredUser
 
@@ -582,7 +574,7 @@ class ApplyUsersRequest(google.protobuf.message.Message):
     actor: builtins.str
     """The user name of the person who applies the configuration, which is recorded in the audit log. Required."""
     mode: Global___ApplyMode.ValueType
-    """What the call may do to existing users."""
+    """What the call may do to existing users. Required."""
     @property
     def users(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___DeclaredUser]:
         """The next users in the file whose names sort after `after`, in ascending order of name. A page contains at most
@@ -932,7 +924,6 @@ class ApplyBanksResponse(google.protobuf.message.Message):
     NOTES_FIELD_NUMBER: builtins.int
     ACCOUNTS_OPENING_FIELD_NUMBER: builtins.int
     SECOND_APPROVER_FIELD_NUMBER: builtins.int
-    HAS_PROVIDER_OPTIONS_FIELD_NUMBER: builtins.int
     RETIRED_BANKS_FIELD_NUMBER: builtins.int
     UNTRUSTED_ADDRESSES_FIELD_NUMBER: builtins.int
     users_digest: builtins.str
@@ -941,10 +932,6 @@ class ApplyBanksResponse(google.protobuf.message.Message):
     """The number of accounts that the connected banks have not opened yet. It is reported only in a dry run."""
     second_approver: builtins.bool
     """True if the cluster requires a second approver after this request."""
-    has_provider_options: builtins.bool
-    """True if the gateway supports the `DeclaredProvider` fields `discovery_url`, `scopes`, `subject_claim`,
-    `assume_verified`, `fresh_login` and `bypass_proxy`. It is always true.
-    """
     untrusted_addresses: builtins.int
     """The number of email addresses that await `trust_addresses`."""
     @property
@@ -969,11 +956,10 @@ class ApplyBanksResponse(google.protobuf.message.Message):
         notes: collections.abc.Iterable[builtins.str] | None = ...,
         accounts_opening: builtins.int = ...,
         second_approver: builtins.bool = ...,
-        has_provider_options: builtins.bool = ...,
         retired_banks: collections.abc.Iterable[builtins.str] | None = ...,
         untrusted_addresses: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accounts_opening", b"accounts_opening", "changes", b"changes", "has_provider_options", b"has_provider_options", "notes", b"notes", "retired_banks", b"retired_banks", "second_approver", b"second_approver", "untrusted_addresses", b"untrusted_addresses", "users_digest", b"users_digest"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accounts_opening", b"accounts_opening", "changes", b"changes", "notes", b"notes", "retired_banks", b"retired_banks", "second_approver", b"second_approver", "untrusted_addresses", b"untrusted_addresses", "users_digest", b"users_digest"]) -> None: ...
 
 Global___ApplyBanksResponse: typing_extensions.TypeAlias = ApplyBanksResponse
 
@@ -1140,7 +1126,6 @@ class ChangeUserRequest(google.protobuf.message.Message):
     INVITE_FIELD_NUMBER: builtins.int
     DISPLAY_NAME_FIELD_NUMBER: builtins.int
     CONTACT_FIELD_NUMBER: builtins.int
-    PAID_MINOR_FIELD_NUMBER: builtins.int
     LANGUAGE_FIELD_NUMBER: builtins.int
     RESTORE_MAIL_LINKS_FIELD_NUMBER: builtins.int
     name: builtins.str
@@ -1200,10 +1185,6 @@ class ChangeUserRequest(google.protobuf.message.Message):
     """The user's new email address or member number (see `AddUserRequest`). An empty string erases it. If the field
     is not set, the contact is unchanged, unless the request erases the display name, which erases both.
     """
-    paid_minor: builtins.int
-    """If set, marks the user's owed payouts as paid by hand, as `ResolvePayouts` does. The call fails with
-    `FAILED_PRECONDITION` unless the amount, in minor units, equals `User.owed_minor`.
-    """
     language: builtins.str
     """The new language of the user's mails (see `AddUserRequest`). If it is not set, the language is unchanged."""
     restore_mail_links: builtins.bool
@@ -1252,12 +1233,11 @@ class ChangeUserRequest(google.protobuf.message.Message):
         invite: builtins.bool = ...,
         display_name: builtins.str | None = ...,
         contact: builtins.str | None = ...,
-        paid_minor: builtins.int = ...,
         language: builtins.str | None = ...,
         restore_mail_links: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_contact", b"_contact", "_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_language", b"_language", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "contact", b"contact", "display_name", b"display_name", "is_disabled", b"is_disabled", "language", b"language", "limits", b"limits", "merchant", b"merchant", "password_hash", b"password_hash", "role", b"role", "subject", b"subject"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_contact", b"_contact", "_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_language", b"_language", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "accounts", b"accounts", "actor", b"actor", "contact", b"contact", "display_name", b"display_name", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "invite", b"invite", "is_disabled", b"is_disabled", "keep_mandates", b"keep_mandates", "language", b"language", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "paid_minor", b"paid_minor", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_passkeys", b"remove_passkeys", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "restore_mail_links", b"restore_mail_links", "role", b"role", "subject", b"subject"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_contact", b"_contact", "_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_language", b"_language", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "accounts", b"accounts", "actor", b"actor", "contact", b"contact", "display_name", b"display_name", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "invite", b"invite", "is_disabled", b"is_disabled", "keep_mandates", b"keep_mandates", "language", b"language", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_passkeys", b"remove_passkeys", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "restore_mail_links", b"restore_mail_links", "role", b"role", "subject", b"subject"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_contact", b"_contact"]) -> typing.Literal["contact"] | None: ...
     @typing.overload

@@ -26,7 +26,7 @@ from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 from interbank.v1 import bank_pb2 as interbank_dot_v1_dot_bank__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18interbank/v1/audit.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\x1a\x17interbank/v1/bank.proto\"\xbc\x02\n\x13ReadSnapshotRequest\x12\x17\n\x0fsnapshot_number\x18\x01 \x01(\x04\x12\r\n\x05start\x18\x02 \x01(\x04\x12\x1d\n\x11include_passwords\x18\x03 \x01(\x08\x42\x02\x18\x01\x12\x13\n\x0bverify_from\x18\x04 \x01(\x04\x12\x0e\n\x06\x63reate\x18\x05 \x01(\x08\x12\x32\n\x0fsummaries_after\x18\x06 \x01(\x0b\x32\x19.interbank.v1.TurnoverKey\x12\x33\n\rpayouts_after\x18\x07 \x01(\x0b\x32\x18.interbank.v1.PayoutKeysB\x02\x18\x01\x12\x17\n\ncheck_from\x18\x14 \x01(\x0cH\x00\x88\x01\x01\x12\x18\n\x0btables_from\x18\x15 \x01(\x0cH\x01\x88\x01\x01\x42\r\n\x0b_check_fromB\x0e\n\x0c_tables_from\"=\n\nPayoutKeys\x12\x11\n\tpayout_id\x18\x01 \x01(\t\x12\x0e\n\x06run_id\x18\x02 \x01(\t\x12\x0c\n\x04user\x18\x03 \x01(\t\"I\n\x0bTurnoverKey\x12\x0b\n\x03\x64\x61y\x18\x01 \x01(\x03\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x0c\n\x04\x62\x61nk\x18\x03 \x01(\t\x12\x11\n\tis_credit\x18\x04 \x01(\x03\"\xed\x01\n\x14ReadSnapshotResponse\x12\x12\n\x04page\x18\x01 \x01(\x0c\x42\x04\xb0\xbb\x18\x01\x12\x12\n\nnext_start\x18\x02 \x01(\x04\x12\x18\n\x10next_verify_from\x18\x03 \x01(\x04\x12\x0e\n\x06\x64\x61mage\x18\x04 \x01(\t\x12+\n\x07\x63reated\x18\x05 \x01(\x0b\x32\x1a.interbank.v1.BankSnapshot\x12\r\n\x05proof\x18\x06 \x01(\x0c\x12\x14\n\x0c\x63heck_errors\x18\x14 \x03(\t\x12\x17\n\x0fnext_check_from\x18\x15 \x01(\x0c\x12\x18\n\x10next_tables_from\x18\x16 \x01(\x0c\"2\n\x12ReadRecordsRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12\r\n\x05until\x18\x02 \x01(\x04\"?\n\x13ReadRecordsResponse\x12\x12\n\x04page\x18\x01 \x01(\x0c\x42\x04\xb0\xbb\x18\x01\x12\x14\n\x0cshortened_to\x18\x02 \x01(\x04\"G\n\x12\x46indRecordsRequest\x12\x13\n\x0bpayment_ids\x18\x01 \x03(\x0c\x12\r\n\x05\x61\x66ter\x18\x02 \x01(\x04\x12\r\n\x05until\x18\x03 \x01(\x04\")\n\x13\x46indRecordsResponse\x12\x12\n\x04page\x18\x01 \x01(\x0c\x42\x04\xb0\xbb\x18\x01\"0\n\x10ReadChainRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12\r\n\x05until\x18\x02 \x01(\x04\"\'\n\x11ReadChainResponse\x12\x12\n\x04page\x18\x01 \x01(\x0c\x42\x04\xb0\xbb\x18\x01\x32\x82\x03\n\x0c\x41uditService\x12_\n\x0cReadSnapshot\x12!.interbank.v1.ReadSnapshotRequest\x1a\".interbank.v1.ReadSnapshotResponse\"\x08\xaa\xbb\x18\x04\n\x02\x02\x04\x12\\\n\x0bReadRecords\x12 .interbank.v1.ReadRecordsRequest\x1a!.interbank.v1.ReadRecordsResponse\"\x08\xaa\xbb\x18\x04\n\x02\x02\x04\x12[\n\x0b\x46indRecords\x12 .interbank.v1.FindRecordsRequest\x1a!.interbank.v1.FindRecordsResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12V\n\tReadChain\x12\x1e.interbank.v1.ReadChainRequest\x1a\x1f.interbank.v1.ReadChainResponse\"\x08\xaa\xbb\x18\x04\n\x02\x02\x04\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18interbank/v1/audit.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\x1a\x17interbank/v1/bank.proto\"\x9c\x02\n\x13ReadSnapshotRequest\x12\x17\n\x0fsnapshot_number\x18\x01 \x01(\x04\x12\r\n\x05start\x18\x02 \x01(\x04\x12\x1d\n\x11include_passwords\x18\x03 \x01(\x08\x42\x02\x18\x01\x12\x13\n\x0bverify_from\x18\x04 \x01(\x04\x12\x0e\n\x06\x63reate\x18\x05 \x01(\x08\x12\x32\n\x0fsummaries_after\x18\x06 \x01(\x0b\x32\x19.interbank.v1.TurnoverKey\x12\x17\n\ncheck_from\x18\x14 \x01(\x0cH\x00\x88\x01\x01\x12\x18\n\x0btables_from\x18\x15 \x01(\x0cH\x01\x88\x01\x01\x42\r\n\x0b_check_fromB\x0e\n\x0c_tables_fromJ\x04\x08\x07\x10\x08R\rpayouts_after\"I\n\x0bTurnoverKey\x12\x0b\n\x03\x64\x61y\x18\x01 \x01(\x03\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x0c\n\x04\x62\x61nk\x18\x03 \x01(\t\x12\x11\n\tis_credit\x18\x04 \x01(\x03\"\xed\x01\n\x14ReadSnapshotResponse\x12\x12\n\x04page\x18\x01 \x01(\x0c\x42\x04\xb0\xbb\x18\x01\x12\x12\n\nnext_start\x18\x02 \x01(\x04\x12\x18\n\x10next_verify_from\x18\x03 \x01(\x04\x12\x0e\n\x06\x64\x61mage\x18\x04 \x01(\t\x12+\n\x07\x63reated\x18\x05 \x01(\x0b\x32\x1a.interbank.v1.BankSnapshot\x12\r\n\x05proof\x18\x06 \x01(\x0c\x12\x14\n\x0c\x63heck_errors\x18\x14 \x03(\t\x12\x17\n\x0fnext_check_from\x18\x15 \x01(\x0c\x12\x18\n\x10next_tables_from\x18\x16 \x01(\x0c\"2\n\x12ReadRecordsRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12\r\n\x05until\x18\x02 \x01(\x04\"?\n\x13ReadRecordsResponse\x12\x12\n\x04page\x18\x01 \x01(\x0c\x42\x04\xb0\xbb\x18\x01\x12\x14\n\x0cshortened_to\x18\x02 \x01(\x04\"G\n\x12\x46indRecordsRequest\x12\x13\n\x0bpayment_ids\x18\x01 \x03(\x0c\x12\r\n\x05\x61\x66ter\x18\x02 \x01(\x04\x12\r\n\x05until\x18\x03 \x01(\x04\")\n\x13\x46indRecordsResponse\x12\x12\n\x04page\x18\x01 \x01(\x0c\x42\x04\xb0\xbb\x18\x01\"0\n\x10ReadChainRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12\r\n\x05until\x18\x02 \x01(\x04\"\'\n\x11ReadChainResponse\x12\x12\n\x04page\x18\x01 \x01(\x0c\x42\x04\xb0\xbb\x18\x01\x32\x82\x03\n\x0c\x41uditService\x12_\n\x0cReadSnapshot\x12!.interbank.v1.ReadSnapshotRequest\x1a\".interbank.v1.ReadSnapshotResponse\"\x08\xaa\xbb\x18\x04\n\x02\x02\x04\x12\\\n\x0bReadRecords\x12 .interbank.v1.ReadRecordsRequest\x1a!.interbank.v1.ReadRecordsResponse\"\x08\xaa\xbb\x18\x04\n\x02\x02\x04\x12[\n\x0b\x46indRecords\x12 .interbank.v1.FindRecordsRequest\x1a!.interbank.v1.FindRecordsResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02\x12V\n\tReadChain\x12\x1e.interbank.v1.ReadChainRequest\x1a\x1f.interbank.v1.ReadChainResponse\"\x08\xaa\xbb\x18\x04\n\x02\x02\x04\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,8 +36,6 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._serialized_options = b'\n\014interbank.v1Z\030interbank/v1;interbankv1'
   _globals['_READSNAPSHOTREQUEST'].fields_by_name['include_passwords']._loaded_options = None
   _globals['_READSNAPSHOTREQUEST'].fields_by_name['include_passwords']._serialized_options = b'\030\001'
-  _globals['_READSNAPSHOTREQUEST'].fields_by_name['payouts_after']._loaded_options = None
-  _globals['_READSNAPSHOTREQUEST'].fields_by_name['payouts_after']._serialized_options = b'\030\001'
   _globals['_READSNAPSHOTRESPONSE'].fields_by_name['page']._loaded_options = None
   _globals['_READSNAPSHOTRESPONSE'].fields_by_name['page']._serialized_options = b'\260\273\030\001'
   _globals['_READRECORDSRESPONSE'].fields_by_name['page']._loaded_options = None
@@ -55,25 +53,23 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_AUDITSERVICE'].methods_by_name['ReadChain']._loaded_options = None
   _globals['_AUDITSERVICE'].methods_by_name['ReadChain']._serialized_options = b'\252\273\030\004\n\002\002\004'
   _globals['_READSNAPSHOTREQUEST']._serialized_start=95
-  _globals['_READSNAPSHOTREQUEST']._serialized_end=411
-  _globals['_PAYOUTKEYS']._serialized_start=413
-  _globals['_PAYOUTKEYS']._serialized_end=474
-  _globals['_TURNOVERKEY']._serialized_start=476
-  _globals['_TURNOVERKEY']._serialized_end=549
-  _globals['_READSNAPSHOTRESPONSE']._serialized_start=552
-  _globals['_READSNAPSHOTRESPONSE']._serialized_end=789
-  _globals['_READRECORDSREQUEST']._serialized_start=791
-  _globals['_READRECORDSREQUEST']._serialized_end=841
-  _globals['_READRECORDSRESPONSE']._serialized_start=843
-  _globals['_READRECORDSRESPONSE']._serialized_end=906
-  _globals['_FINDRECORDSREQUEST']._serialized_start=908
-  _globals['_FINDRECORDSREQUEST']._serialized_end=979
-  _globals['_FINDRECORDSRESPONSE']._serialized_start=981
-  _globals['_FINDRECORDSRESPONSE']._serialized_end=1022
-  _globals['_READCHAINREQUEST']._serialized_start=1024
-  _globals['_READCHAINREQUEST']._serialized_end=1072
-  _globals['_READCHAINRESPONSE']._serialized_start=1074
-  _globals['_READCHAINRESPONSE']._serialized_end=1113
-  _globals['_AUDITSERVICE']._serialized_start=1116
-  _globals['_AUDITSERVICE']._serialized_end=1502
+  _globals['_READSNAPSHOTREQUEST']._serialized_end=379
+  _globals['_TURNOVERKEY']._serialized_start=381
+  _globals['_TURNOVERKEY']._serialized_end=454
+  _globals['_READSNAPSHOTRESPONSE']._serialized_start=457
+  _globals['_READSNAPSHOTRESPONSE']._serialized_end=694
+  _globals['_READRECORDSREQUEST']._serialized_start=696
+  _globals['_READRECORDSREQUEST']._serialized_end=746
+  _globals['_READRECORDSRESPONSE']._serialized_start=748
+  _globals['_READRECORDSRESPONSE']._serialized_end=811
+  _globals['_FINDRECORDSREQUEST']._serialized_start=813
+  _globals['_FINDRECORDSREQUEST']._serialized_end=884
+  _globals['_FINDRECORDSRESPONSE']._serialized_start=886
+  _globals['_FINDRECORDSRESPONSE']._serialized_end=927
+  _globals['_READCHAINREQUEST']._serialized_start=929
+  _globals['_READCHAINREQUEST']._serialized_end=977
+  _globals['_READCHAINRESPONSE']._serialized_start=979
+  _globals['_READCHAINRESPONSE']._serialized_end=1018
+  _globals['_AUDITSERVICE']._serialized_start=1021
+  _globals['_AUDITSERVICE']._serialized_end=1407
 # @@protoc_insertion_point(module_scope)

@@ -39,7 +39,6 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
     VERIFY_FROM_FIELD_NUMBER: builtins.int
     CREATE_FIELD_NUMBER: builtins.int
     SUMMARIES_AFTER_FIELD_NUMBER: builtins.int
-    PAYOUTS_AFTER_FIELD_NUMBER: builtins.int
     CHECK_FROM_FIELD_NUMBER: builtins.int
     TABLES_FROM_FIELD_NUMBER: builtins.int
     snapshot_number: builtins.int
@@ -76,10 +75,6 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
         sums from which statements are computed, beginning after this row. Banks ignore this field.
         """
 
-    @property
-    def payouts_after(self) -> Global___PayoutKeys:
-        """Replaced by `tables_from`, and ignored."""
-
     def _unary_response(self) -> ReadSnapshotResponse: ...
     def __init__(
         self,
@@ -90,44 +85,17 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
         verify_from: builtins.int = ...,
         create: builtins.bool = ...,
         summaries_after: Global___TurnoverKey | None = ...,
-        payouts_after: Global___PayoutKeys | None = ...,
         check_from: builtins.bytes | None = ...,
         tables_from: builtins.bytes | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_check_from", b"_check_from", "_tables_from", b"_tables_from", "check_from", b"check_from", "payouts_after", b"payouts_after", "summaries_after", b"summaries_after", "tables_from", b"tables_from"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_check_from", b"_check_from", "_tables_from", b"_tables_from", "check_from", b"check_from", "create", b"create", "include_passwords", b"include_passwords", "payouts_after", b"payouts_after", "snapshot_number", b"snapshot_number", "start", b"start", "summaries_after", b"summaries_after", "tables_from", b"tables_from", "verify_from", b"verify_from"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_check_from", b"_check_from", "_tables_from", b"_tables_from", "check_from", b"check_from", "summaries_after", b"summaries_after", "tables_from", b"tables_from"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_check_from", b"_check_from", "_tables_from", b"_tables_from", "check_from", b"check_from", "create", b"create", "include_passwords", b"include_passwords", "snapshot_number", b"snapshot_number", "start", b"start", "summaries_after", b"summaries_after", "tables_from", b"tables_from", "verify_from", b"verify_from"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_check_from", b"_check_from"]) -> typing.Literal["check_from"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_tables_from", b"_tables_from"]) -> typing.Literal["tables_from"] | None: ...
 
 Global___ReadSnapshotRequest: typing_extensions.TypeAlias = ReadSnapshotRequest
-
-@typing.final
-class PayoutKeys(google.protobuf.message.Message):
-    """The value of the deprecated field `payouts_after`."""
-
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    PAYOUT_ID_FIELD_NUMBER: builtins.int
-    RUN_ID_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    payout_id: builtins.str
-    """The ID of the last payout."""
-    run_id: builtins.str
-    """The ID of the last payout run."""
-    user: builtins.str
-    """The user of the last payout destination."""
-    def __init__(
-        self,
-        *,
-        payout_id: builtins.str = ...,
-        run_id: builtins.str = ...,
-        user: builtins.str = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["payout_id", b"payout_id", "run_id", b"run_id", "user", b"user"]) -> None: ...
-
-Global___PayoutKeys: typing_extensions.TypeAlias = PayoutKeys
 
 @typing.final
 class TurnoverKey(google.protobuf.message.Message):

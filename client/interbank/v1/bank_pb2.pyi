@@ -472,7 +472,6 @@ class TransactResponse(google.protobuf.message.Message):
     SNAPSHOT_FIELD_NUMBER: builtins.int
     IS_DISK_NEARLY_FULL_FIELD_NUMBER: builtins.int
     PROCESSING_US_FIELD_NUMBER: builtins.int
-    KNOWN_PERIODS_FIELD_NUMBER: builtins.int
     acked_number: builtins.int
     """A cumulative acknowledgement: every request up to and including this number has been applied durably. It is 0
     in a message that contains only votes on earlier prepare requests. A bank that keeps its own ledger sends such
@@ -508,10 +507,6 @@ class TransactResponse(google.protobuf.message.Message):
     def snapshot(self) -> Global___BankSnapshot:
         """The state of the bank's ledger at a snapshot barrier. It is set only in the response to such a barrier."""
 
-    @property
-    def known_periods(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[interbank.v1.checkout_pb2.Period.ValueType]:
-        """Deprecated and always empty. Every bank enforces all mandate periods."""
-
     def __init__(
         self,
         *,
@@ -523,10 +518,9 @@ class TransactResponse(google.protobuf.message.Message):
         snapshot: Global___BankSnapshot | None = ...,
         is_disk_nearly_full: builtins.bool = ...,
         processing_us: builtins.int = ...,
-        known_periods: collections.abc.Iterable[interbank.v1.checkout_pb2.Period.ValueType] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["head", b"head", "snapshot", b"snapshot", "votes", b"votes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["acked_number", b"acked_number", "contradictions", b"contradictions", "head", b"head", "in_doubt", b"in_doubt", "is_disk_nearly_full", b"is_disk_nearly_full", "known_periods", b"known_periods", "processing_us", b"processing_us", "snapshot", b"snapshot", "votes", b"votes"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["acked_number", b"acked_number", "contradictions", b"contradictions", "head", b"head", "in_doubt", b"in_doubt", "is_disk_nearly_full", b"is_disk_nearly_full", "processing_us", b"processing_us", "snapshot", b"snapshot", "votes", b"votes"]) -> None: ...
 
 Global___TransactResponse: typing_extensions.TypeAlias = TransactResponse
 
@@ -850,7 +844,7 @@ class GetBalancesResponse(google.protobuf.message.Message):
     """
     ceiling_room_minor: builtins.int
     """How much more money the bank accepts before it reaches its ceiling, in minor units. A bank without a ceiling
-    reports the largest value of the type. A bank of release 3.0, or with its own ledger, does not set the field.
+    reports the largest value of the type. A bank with its own ledger does not set the field.
     """
     @property
     def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.Balance]:

@@ -591,7 +591,7 @@ class BankTransfer(google.protobuf.message.Message):
 
     @property
     def dismissed_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
-        """For `BANK_TRANSFER_STATE_DISMISSED`, the time of the dismissal, unless release 3.2 or an earlier one stored it."""
+        """For `BANK_TRANSFER_STATE_DISMISSED`, the time of the dismissal, if it was recorded."""
 
     def __init__(
         self,

@@ -1172,7 +1172,7 @@ class ApproveRequest(google.protobuf.message.Message):
     def known_periods(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___Period.ValueType]:
         """The mandate periods that the calling program can display to the payer, in addition to `PERIOD_DAY`,
         `PERIOD_WEEK` and `PERIOD_MONTH`. If the request asks for a mandate with any other period, the call fails with
-        `INVALID_ARGUMENT`. This prevents an older client from granting a mandate that it cannot describe.
+        `INVALID_ARGUMENT`. This prevents a client from granting a mandate that it cannot describe.
         """
 
     @property

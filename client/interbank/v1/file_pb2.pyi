@@ -218,13 +218,10 @@ class RegisterFileResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     REPLAYED_FIELD_NUMBER: builtins.int
-    LEGACY_FIELD_NUMBER: builtins.int
     HAS_OUTCOMES_FIELD_NUMBER: builtins.int
     RESUME_AT_FIELD_NUMBER: builtins.int
     replayed: builtins.bool
     """True if the same file had already been registered under this name."""
-    legacy: builtins.bool
-    """Deprecated and always false."""
     has_outcomes: builtins.bool
     """True if any of the first 1,000 payments under this file name already has an outcome, even if the registration
     itself was lost in a recovery of the gateway's database. It is always false if the request does not set
@@ -238,11 +235,10 @@ class RegisterFileResponse(google.protobuf.message.Message):
         self,
         *,
         replayed: builtins.bool = ...,
-        legacy: builtins.bool = ...,
         has_outcomes: builtins.bool = ...,
         resume_at: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["has_outcomes", b"has_outcomes", "legacy", b"legacy", "replayed", b"replayed", "resume_at", b"resume_at"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["has_outcomes", b"has_outcomes", "replayed", b"replayed", "resume_at", b"resume_at"]) -> None: ...
 
 Global___RegisterFileResponse: typing_extensions.TypeAlias = RegisterFileResponse
 

@@ -82,10 +82,8 @@ class FundingServiceStub(typing.Generic[_FundingServicePreviewBatchType, _Fundin
     A request may be at most 1 MiB, which fits about 15,000 rows. A larger batch can be run in parts with the same
     key, as long as all rows of an account are in one part.
 
-    The key `payout-window-N` is reserved for the **payout** of the closed settlement window N. Each row of a payout
-    is a withdrawal with the row ID `payout/N/ACCOUNT` and the reason `Payout for window N`, and no other batch may
-    have a row ID of that form. The account must belong to a merchant who is not a cashier. The amount must not exceed
-    the account's closing balance, less all withdrawals since the window closed.
+    A batch cannot pay out a settlement window: use `PayoutService.StartPayoutRun`. A key of the form
+    `payout-window-N` is invalid, and so is a row ID of the form `payout/N/ACCOUNT`.
     """
 
     @typing.overload
@@ -144,8 +142,8 @@ class FundingServiceStub(typing.Generic[_FundingServicePreviewBatchType, _Fundin
 
     - `INVALID_ARGUMENT`: a field or a row is invalid. No money was moved.
     - `FAILED_PRECONDITION`: the batch is waiting for a second operator (see `ProposalService`), a row
-      contradicts what has been committed, a row without a row ID equals a committed row that had one, or a payout
-      exceeds what is owed. No money was moved.
+      contradicts what has been committed, or a row without a row ID equals a committed row that had one. No money
+      was moved.
     - `UNAVAILABLE`: some rows are left because a bank is unavailable. Repeat the request.
     """
 
@@ -173,10 +171,8 @@ class FundingServiceServicer(metaclass=abc.ABCMeta):
     A request may be at most 1 MiB, which fits about 15,000 rows. A larger batch can be run in parts with the same
     key, as long as all rows of an account are in one part.
 
-    The key `payout-window-N` is reserved for the **payout** of the closed settlement window N. Each row of a payout
-    is a withdrawal with the row ID `payout/N/ACCOUNT` and the reason `Payout for window N`, and no other batch may
-    have a row ID of that form. The account must belong to a merchant who is not a cashier. The amount must not exceed
-    the account's closing balance, less all withdrawals since the window closed.
+    A batch cannot pay out a settlement window: use `PayoutService.StartPayoutRun`. A key of the form
+    `payout-window-N` is invalid, and so is a row ID of the form `payout/N/ACCOUNT`.
     """
 
     @abc.abstractmethod
@@ -218,8 +214,8 @@ class FundingServiceServicer(metaclass=abc.ABCMeta):
 
         - `INVALID_ARGUMENT`: a field or a row is invalid. No money was moved.
         - `FAILED_PRECONDITION`: the batch is waiting for a second operator (see `ProposalService`), a row
-          contradicts what has been committed, a row without a row ID equals a committed row that had one, or a payout
-          exceeds what is owed. No money was moved.
+          contradicts what has been committed, or a row without a row ID equals a committed row that had one. No money
+          was moved.
         - `UNAVAILABLE`: some rows are left because a bank is unavailable. Repeat the request.
         """
 

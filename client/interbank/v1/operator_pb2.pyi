@@ -299,8 +299,6 @@ class GetStatusResponse(google.protobuf.message.Message):
     WARNINGS_FIELD_NUMBER: builtins.int
     REJECTIONS_FIELD_NUMBER: builtins.int
     REPLICA_FIELD_NUMBER: builtins.int
-    USERS_DIGEST_FIELD_NUMBER: builtins.int
-    CAPS_DIGEST_FIELD_NUMBER: builtins.int
     DISK_FREE_BYTES_FIELD_NUMBER: builtins.int
     DISK_SIZE_BYTES_FIELD_NUMBER: builtins.int
     LAST_BACKUP_AT_FIELD_NUMBER: builtins.int
@@ -330,10 +328,6 @@ class GetStatusResponse(google.protobuf.message.Message):
     """The number of database transactions that the node has committed since it started. Each commit costs one fsync
     of the write-ahead log. A database checkpoint, which occurs after about 4 MB of log, costs two more.
     """
-    users_digest: builtins.str
-    """Deprecated and always empty. The users are now stored in the database, which all replicas share."""
-    caps_digest: builtins.str
-    """Deprecated and always empty. The net debit caps are now stored in the database, which all replicas share."""
     disk_free_bytes: builtins.int
     """The free space on the node's disk, in bytes. If the SQLite database and the permanent logs are on different
     disks, the fuller disk is reported.
@@ -412,8 +406,6 @@ class GetStatusResponse(google.protobuf.message.Message):
         warnings: collections.abc.Iterable[builtins.str] | None = ...,
         rejections: collections.abc.Iterable[Global___Rejections] | None = ...,
         replica: Global___ReplicaStatus | None = ...,
-        users_digest: builtins.str = ...,
-        caps_digest: builtins.str = ...,
         disk_free_bytes: builtins.int = ...,
         disk_size_bytes: builtins.int = ...,
         last_backup_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
@@ -423,7 +415,7 @@ class GetStatusResponse(google.protobuf.message.Message):
         is_confined: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["bank", b"bank", "certificate", b"certificate", "detail", b"detail", "gateway", b"gateway", "last_backup_at", b"last_backup_at", "replica", b"replica", "started_at", b"started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "caps_digest", b"caps_digest", "certificate", b"certificate", "clock_error_s", b"clock_error_s", "coded_warnings", b"coded_warnings", "commit_log_lag_ms", b"commit_log_lag_ms", "commits", b"commits", "detail", b"detail", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "gateway", b"gateway", "instance", b"instance", "is_confined", b"is_confined", "is_ready", b"is_ready", "last_backup_at", b"last_backup_at", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "replica", b"replica", "role", b"role", "started_at", b"started_at", "users_digest", b"users_digest", "version", b"version", "warnings", b"warnings"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "certificate", b"certificate", "clock_error_s", b"clock_error_s", "coded_warnings", b"coded_warnings", "commit_log_lag_ms", b"commit_log_lag_ms", "commits", b"commits", "detail", b"detail", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "gateway", b"gateway", "instance", b"instance", "is_confined", b"is_confined", "is_ready", b"is_ready", "last_backup_at", b"last_backup_at", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "replica", b"replica", "role", b"role", "started_at", b"started_at", "version", b"version", "warnings", b"warnings"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["detail", b"detail"]) -> typing.Literal["gateway", "bank"] | None: ...
 
 Global___GetStatusResponse: typing_extensions.TypeAlias = GetStatusResponse

@@ -1347,7 +1347,7 @@ class ResolvePayoutsRequest(google.protobuf.message.Message):
     reason: builtins.str
     """The reason, for the approver and the audit log: up to 140 characters on one line."""
     accept_loss: builtins.bool
-    """It must be false, because a loss needs `loss_minor`. Only the stored proposals of release 3.2 have it."""
+    """It must be false, because a loss needs `loss_minor`. Only a stored proposal can have it."""
     loss_minor: builtins.int
     """What the wallets lack of the discarded withdrawals in total, in minor units, if that is to be recorded as a loss.
     Any other amount is refused. If it is 0, those payouts stay in doubt.

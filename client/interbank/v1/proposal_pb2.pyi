@@ -153,7 +153,6 @@ class Proposal(google.protobuf.message.Message):
     INVITED_ROLE_FIELD_NUMBER: builtins.int
     STEPS_FIELD_NUMBER: builtins.int
     CAN_FINISH_FIELD_NUMBER: builtins.int
-    PAYOUT_WINDOW_FIELD_NUMBER: builtins.int
     PAYOUT_RUN_ID_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The ID of the proposal. It is random, so it never refers to a different request, even after the gateway
@@ -182,8 +181,6 @@ class Proposal(google.protobuf.message.Message):
     field becomes false on any event that cancels a waiting proposal, and `explanation` then names that event. It
     is never true for `ResolveInDoubt`, or for a request whose `idempotency_key` is empty.
     """
-    payout_window: builtins.int
-    """For a payout (see `FundingService`), the number of its window. It is 0 for other requests."""
     payout_run_id: builtins.str
     """For `StartPayoutRun` and `AbandonPayoutRun`, the ID of the run. It is empty for other requests."""
     @property
@@ -244,11 +241,10 @@ class Proposal(google.protobuf.message.Message):
         invited_role: interbank.v1.access_pb2.Role.ValueType = ...,
         steps: collections.abc.Iterable[Global___ProposalStep] | None = ...,
         can_finish: builtins.bool = ...,
-        payout_window: builtins.int = ...,
         payout_run_id: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["expires_at", b"expires_at", "link", b"link", "proposed_at", b"proposed_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["can_finish", b"can_finish", "decided_by", b"decided_by", "details", b"details", "duplicate_proposal_ids", b"duplicate_proposal_ids", "duplicate_transaction_ids", b"duplicate_transaction_ids", "expires_at", b"expires_at", "explanation", b"explanation", "id", b"id", "invited_role", b"invited_role", "invited_user", b"invited_user", "link", b"link", "payout_run_id", b"payout_run_id", "payout_window", b"payout_window", "proposed_at", b"proposed_at", "proposer", b"proposer", "state", b"state", "steps", b"steps", "title", b"title", "transaction_id", b"transaction_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["can_finish", b"can_finish", "decided_by", b"decided_by", "details", b"details", "duplicate_proposal_ids", b"duplicate_proposal_ids", "duplicate_transaction_ids", b"duplicate_transaction_ids", "expires_at", b"expires_at", "explanation", b"explanation", "id", b"id", "invited_role", b"invited_role", "invited_user", b"invited_user", "link", b"link", "payout_run_id", b"payout_run_id", "proposed_at", b"proposed_at", "proposer", b"proposer", "state", b"state", "steps", b"steps", "title", b"title", "transaction_id", b"transaction_id"]) -> None: ...
 
 Global___Proposal: typing_extensions.TypeAlias = Proposal
 

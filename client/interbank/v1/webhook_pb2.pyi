@@ -155,9 +155,7 @@ class Grant(google.protobuf.message.Message):
         def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
 
     CREDENTIAL_DIGEST_FIELD_NUMBER: builtins.int
-    CREDENTIAL_VERSION_FIELD_NUMBER: builtins.int
     CLIENTS_FIELD_NUMBER: builtins.int
-    REVOCATIONS_DIGEST_FIELD_NUMBER: builtins.int
     API_KEYS_FIELD_NUMBER: builtins.int
     SECURED_AT_US_FIELD_NUMBER: builtins.int
     GRANTED_AT_US_FIELD_NUMBER: builtins.int
@@ -165,10 +163,6 @@ class Grant(google.protobuf.message.Message):
     """A digest of the user's credentials. It changes whenever the user's role, password or status changes, and never
     returns to an earlier value.
     """
-    credential_version: builtins.int
-    """No longer used."""
-    revocations_digest: builtins.str
-    """No longer used."""
     secured_at_us: builtins.int
     """The last time before the endpoint's creation at which an operator secured the user with
     `AdminService.SecureUser`, as Unix time in microseconds. It is 0 if that had never happened. If the user is
@@ -176,7 +170,7 @@ class Grant(google.protobuf.message.Message):
     """
     granted_at_us: builtins.int
     """When the endpoint was last created, enabled, or given another URL, secret or list of event types, as Unix time
-    in microseconds. Going back to an earlier time deletes the endpoint. It is 0 if that was before release 3.0.1.
+    in microseconds. Going back to an earlier time deletes the endpoint. It is 0 if the time was not recorded.
     """
     @property
     def clients(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
@@ -192,14 +186,12 @@ class Grant(google.protobuf.message.Message):
         self,
         *,
         credential_digest: builtins.str = ...,
-        credential_version: builtins.int = ...,
         clients: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        revocations_digest: builtins.str = ...,
         api_keys: collections.abc.Iterable[builtins.str] | None = ...,
         secured_at_us: builtins.int = ...,
         granted_at_us: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["api_keys", b"api_keys", "clients", b"clients", "credential_digest", b"credential_digest", "credential_version", b"credential_version", "granted_at_us", b"granted_at_us", "revocations_digest", b"revocations_digest", "secured_at_us", b"secured_at_us"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["api_keys", b"api_keys", "clients", b"clients", "credential_digest", b"credential_digest", "granted_at_us", b"granted_at_us", "secured_at_us", b"secured_at_us"]) -> None: ...
 
 Global___Grant: typing_extensions.TypeAlias = Grant
 
@@ -211,9 +203,6 @@ class AuthorizeEndpointChangeRequest(google.protobuf.message.Message):
 
     ENDPOINT_ID_FIELD_NUMBER: builtins.int
     CHANGE_FIELD_NUMBER: builtins.int
-    ORIGIN_FIELD_NUMBER: builtins.int
-    GRANT_FIELD_NUMBER: builtins.int
-    CONFIRM_FIELD_NUMBER: builtins.int
     VALUES_FIELD_NUMBER: builtins.int
     CURSOR_FIELD_NUMBER: builtins.int
     endpoint_id: builtins.str
@@ -222,21 +211,11 @@ class AuthorizeEndpointChangeRequest(google.protobuf.message.Message):
     """The change: `create`, `delete`, `rotate_secret`, `replay`, or any of `url`, `description`, `event_types`,
     `enable` and `disable`, separated by spaces.
     """
-    origin: builtins.str
-    """No longer used."""
-    confirm: builtins.bool
-    """No longer used."""
     cursor: builtins.str
     """For `create` and `replay`, the event cursor after which events are sent."""
     @property
-    def grant(self) -> Global___Grant:
-        """No longer used."""
-
-    @property
     def values(self) -> Global___Endpoint:
-        """The new URL, description, event types or secret, as far as `change` needs them. If this field is not set, the
-        caller is an HTTP API of release 2.0, and the call fails with `FAILED_PRECONDITION`.
-        """
+        """The new URL, description, event types or secret, as far as `change` needs them."""
 
     def _unary_response(self) -> AuthorizeEndpointChangeResponse: ...
     def __init__(
@@ -244,14 +223,11 @@ class AuthorizeEndpointChangeRequest(google.protobuf.message.Message):
         *,
         endpoint_id: builtins.str = ...,
         change: builtins.str = ...,
-        origin: builtins.str = ...,
-        grant: Global___Grant | None = ...,
-        confirm: builtins.bool = ...,
         values: Global___Endpoint | None = ...,
         cursor: builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["grant", b"grant", "values", b"values"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["change", b"change", "confirm", b"confirm", "cursor", b"cursor", "endpoint_id", b"endpoint_id", "grant", b"grant", "origin", b"origin", "values", b"values"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["values", b"values"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["change", b"change", "cursor", b"cursor", "endpoint_id", b"endpoint_id", "values", b"values"]) -> None: ...
 
 Global___AuthorizeEndpointChangeRequest: typing_extensions.TypeAlias = AuthorizeEndpointChangeRequest
 
@@ -261,12 +237,7 @@ class AuthorizeEndpointChangeResponse(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    GRANT_FIELD_NUMBER: builtins.int
     ENDPOINT_FIELD_NUMBER: builtins.int
-    @property
-    def grant(self) -> Global___Grant:
-        """No longer used."""
-
     @property
     def endpoint(self) -> Global___Endpoint:
         """The endpoint after the change, without its signing secrets."""
@@ -274,11 +245,10 @@ class AuthorizeEndpointChangeResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        grant: Global___Grant | None = ...,
         endpoint: Global___Endpoint | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["endpoint", b"endpoint", "grant", b"grant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["endpoint", b"endpoint", "grant", b"grant"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["endpoint", b"endpoint"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["endpoint", b"endpoint"]) -> None: ...
 
 Global___AuthorizeEndpointChangeResponse: typing_extensions.TypeAlias = AuthorizeEndpointChangeResponse
 
@@ -326,18 +296,10 @@ class CheckEndpointRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     ENDPOINT_ID_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    GRANT_FIELD_NUMBER: builtins.int
     CURSORS_FIELD_NUMBER: builtins.int
     POSITION_FIELD_NUMBER: builtins.int
     endpoint_id: builtins.str
     """The ID of the webhook endpoint."""
-    user: builtins.str
-    """Only an HTTP API of release 2.0 sets this field, and the call then fails with `FAILED_PRECONDITION`."""
-    @property
-    def grant(self) -> Global___Grant:
-        """No longer used."""
-
     @property
     def cursors(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The cursors of the events that are about to be sent, up to 100."""
@@ -351,13 +313,11 @@ class CheckEndpointRequest(google.protobuf.message.Message):
         self,
         *,
         endpoint_id: builtins.str = ...,
-        user: builtins.str = ...,
-        grant: Global___Grant | None = ...,
         cursors: collections.abc.Iterable[builtins.str] | None = ...,
         position: Global___EndpointPosition | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["grant", b"grant", "position", b"position"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cursors", b"cursors", "endpoint_id", b"endpoint_id", "grant", b"grant", "position", b"position", "user", b"user"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["position", b"position"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["cursors", b"cursors", "endpoint_id", b"endpoint_id", "position", b"position"]) -> None: ...
 
 Global___CheckEndpointRequest: typing_extensions.TypeAlias = CheckEndpointRequest
 
@@ -367,7 +327,6 @@ class CheckEndpointResponse(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    GRANT_FIELD_NUMBER: builtins.int
     ENDPOINT_FIELD_NUMBER: builtins.int
     LOST_CURSORS_FIELD_NUMBER: builtins.int
     RESUME_AFTER_FIELD_NUMBER: builtins.int
@@ -376,10 +335,6 @@ class CheckEndpointResponse(google.protobuf.message.Message):
     """The cursor after which to read the feed. It is that of `position`, unless that position is invalid or lies
     before the endpoint's checkpoint.
     """
-    @property
-    def grant(self) -> Global___Grant:
-        """No longer used."""
-
     @property
     def endpoint(self) -> Global___Endpoint:
         """The endpoint. This field is not set if the endpoint does not exist."""
@@ -395,14 +350,13 @@ class CheckEndpointResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        grant: Global___Grant | None = ...,
         endpoint: Global___Endpoint | None = ...,
         lost_cursors: collections.abc.Iterable[builtins.str] | None = ...,
         resume_after: builtins.str = ...,
         truncations: collections.abc.Iterable[Global___Truncation] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["endpoint", b"endpoint", "grant", b"grant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["endpoint", b"endpoint", "grant", b"grant", "lost_cursors", b"lost_cursors", "resume_after", b"resume_after", "truncations", b"truncations"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["endpoint", b"endpoint"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["endpoint", b"endpoint", "lost_cursors", b"lost_cursors", "resume_after", b"resume_after", "truncations", b"truncations"]) -> None: ...
 
 Global___CheckEndpointResponse: typing_extensions.TypeAlias = CheckEndpointResponse
 

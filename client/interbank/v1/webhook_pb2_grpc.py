@@ -123,8 +123,8 @@ class WebhookServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ImportEndpoints(self, request, context):
-        """Takes over the endpoints that release 2.0 stored in the HTTP API's database. The call does nothing once an
-        import has ended or a user has changed an endpoint, so an old database cannot bring an endpoint back.
+        """Takes over any endpoints that are stored in the HTTP API's database. The call does nothing once an import has
+        ended or a user has changed an endpoint, so an old database cannot bring an endpoint back.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -220,8 +220,8 @@ class WebhookServiceStub(typing.Generic[_WebhookServiceAuthorizeEndpointChangeTy
     """
 
     ImportEndpoints: _WebhookServiceImportEndpointsType
-    """Takes over the endpoints that release 2.0 stored in the HTTP API's database. The call does nothing once an
-    import has ended or a user has changed an endpoint, so an old database cannot bring an endpoint back.
+    """Takes over any endpoints that are stored in the HTTP API's database. The call does nothing once an import has
+    ended or a user has changed an endpoint, so an old database cannot bring an endpoint back.
     """
 
 WebhookServiceAsyncStub: typing_extensions.TypeAlias = WebhookServiceStub[
@@ -320,8 +320,8 @@ class WebhookServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.webhook_pb2.ImportEndpointsRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.webhook_pb2.ImportEndpointsResponse, collections.abc.Awaitable[interbank.v1.webhook_pb2.ImportEndpointsResponse]]:
-        """Takes over the endpoints that release 2.0 stored in the HTTP API's database. The call does nothing once an
-        import has ended or a user has changed an endpoint, so an old database cannot bring an endpoint back.
+        """Takes over any endpoints that are stored in the HTTP API's database. The call does nothing once an import has
+        ended or a user has changed an endpoint, so an old database cannot bring an endpoint back.
         """
 
 def add_WebhookServiceServicer_to_server(servicer: WebhookServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -24,8 +24,8 @@ Only an account's first unpaired row is reported as AMBIGUOUS or CHANGED, becaus
 batch. A transaction that is left over when every row is paired causes a warning, because removing a row undoes
 nothing. A decline never decides a case.
 
-A *payout* is the batch that pays out the stalls for a settlement window. Its key and its row IDs are reserved, and
-only its row IDs record its progress, so no other batch can pass for a payout or stand in its way.
+The gateway's records may contain a batch that has paid out the stalls for a settlement window. Its row IDs mark
+its withdrawals as payouts, so they are reserved. Payouts are made by runs (`nodes.core.closed_loop.payouts`).
 """
 
 import re
@@ -44,9 +44,6 @@ from nodes.core.models import Decision, Kind, Reason, Transaction
 
 PASSING_REASONS = Reason.BANK_UNAVAILABLE, Reason.ABORTED_BY_BANK
 """The reasons for a decline that say nothing about the account, so that a repeat may succeed."""
-PAYOUT_REASON = "Payout for window {}"
-"""Stored payouts are recognized by this text, so it must never change."""
-_PAYOUT_KEY = "payout-window-{}"
 _PAYOUT_ROW_ID = "payout/{}/{}"
 """Contains the window and the account. Payment IDs are derived from it, so it must never change."""
 _DERIVED_ID_VERSION = 8
@@ -74,16 +71,14 @@ class Row(NamedTuple):
     is_cash: bool = False
 
 
-def payout_window(key: str) -> int:
-    """Return the window that a batch with this key pays out, or 0 if the batch is not a payout."""
-    found = re.fullmatch(_PAYOUT_KEY.format("([1-9][0-9]{0,18})"), key)
-    return int(found[1]) if found else 0
+def payout_row_id(window: int, account: str) -> str:
+    """Return the row ID with which a stored batch has paid out an account for a window."""
+    return normalize_row_id(_PAYOUT_ROW_ID.format(window, account))
 
 
-def payout_row(window: int, account: str, amount_minor: int, line: int) -> Row:
-    """Return the row that pays out an account for a window."""
-    row_id = normalize_row_id(_PAYOUT_ROW_ID.format(window, account))
-    return Row(account, amount_minor, PAYOUT_REASON.format(window), row_id, line)
+def is_payout_row_id(row_id: str) -> bool:
+    """Return whether a normalized row ID has the form of `payout_row_id`."""
+    return bool(re.fullmatch(_PAYOUT_ROW_ID.format("[0-9]+", ".+@.+"), row_id))
 
 
 class Case(Enum):
@@ -220,11 +215,11 @@ class Batch:
     """The rows of a batch, and their progress. ``key`` is the batch's key, as a payment ID.
 
     Call `add` for each row, and `match` for each account. A preview then calls `check` for each account, and
-    `check_ceiling` for each bank. ``window`` is the window that the batch pays out, or 0.
+    `check_ceiling` for each bank.
     """
 
-    def __init__(self, kind: Kind, key: str, currency: str, *, window: int = 0) -> None:
-        self.kind, self.key, self.window = kind, key, window
+    def __init__(self, kind: Kind, key: str, currency: str) -> None:
+        self.kind, self.key = kind, key
         self.rows: list[Progress] = []
         self.by_account: dict[str, list[Progress]] = {}
         """The well-formed rows."""
@@ -235,9 +230,8 @@ class Batch:
         self._currency = currency
 
     def add(self, progress: Progress) -> None:
-        """Append a row. It gets an error if its row ID is reserved or repeated, or if only some rows have one."""
+        """Append a row. It gets an error if its row ID is repeated, or if only some rows have one."""
         row = progress.row
-        progress.error = progress.error or self._check_reserved(row)
         if not progress.error and self.by_account and bool(row.row_id) != bool(self.row_ids):
             progress.error = "either every row must have an id, or none"
         if row.row_id in self.row_ids:
@@ -246,14 +240,6 @@ class Batch:
         if not progress.error:
             self.by_account.setdefault(row.account, []).append(progress)
             self.row_ids.update(filter(None, [row.row_id]))
-
-    def _check_reserved(self, row: Row) -> str:
-        if self.window:
-            payout = Kind.WITHDRAWAL, payout_row(self.window, row.account, row.amount_minor, row.line)
-            return "" if (self.kind, row) == payout else "the batch's key is reserved for payouts: use another key"
-        if re.fullmatch(_PAYOUT_ROW_ID.format("[0-9]+", ".+@.+"), row.row_id):
-            return f"the id {quote(row.row_id)} is reserved for payouts: give the row another id"
-        return ""
 
     def mark_whole_balance(self, account: str) -> None:
         """Note that an earlier preview has filled in the account's amount, or has found nothing to withdraw."""
@@ -269,7 +255,7 @@ class Batch:
         ``attempts`` are the decisions in the account's series, oldest first. ``outcomes`` are those of row IDs.
         """
         progresses = self.by_account.get(account, [])
-        own = [it for it in attempts if _fits(self.kind, Row(account, 0, ""), it) and not self.window]
+        own = [it for it in attempts if _fits(self.kind, Row(account, 0, ""), it)]
         verdicts, self._left_over[account] = judge_rows(self.kind, [it.row for it in progresses], own, outcomes)
         waiting = [
             it

@@ -55,19 +55,10 @@ def plan_additions(user: User | None, entry: DeclaredUser, actor: str) -> User:
     return replace(user, accounts=(*user.accounts, *added))
 
 
-def plan_overwrite(
-    user: User,
-    entry: DeclaredUser,
-    pending: Collection[str],
-    actor: str,
-    currency: str,
-    *,
-    only_edits: bool = False,
-) -> User:
+def plan_overwrite(user: User, entry: DeclaredUser, pending: Collection[str], actor: str, currency: str) -> User:
     """Return ``user`` with every field that ``entry`` declares.
 
-    ``pending`` lists the banks that have not yet opened the user's account. ``only_edits`` is for a client of
-    release 2.0, which shows no plan and must not undo a change at the gateway. Raises `RegistryError` if the entry
+    ``pending`` lists the banks that have not yet opened the user's account. Raises `RegistryError` if the entry
     conflicts with the registry.
     """
     declared, edited = _next_declaration(user, entry), _edited_fields(user, entry)
@@ -84,7 +75,7 @@ def plan_overwrite(
             " would inherit the old accounts: choose another name, or restore the entry with its previous"
             f" password hash. If it had none, delete the entry and run `cluster user enable {user.name}`"
         )
-    written = set() if only_edits else _LABELS.keys() - {"password_digest", *entry.omitted}
+    written = _LABELS.keys() - {"password_digest", *entry.omitted}
     # Deleting a key is an edit, which clears its value. A first entry has deleted nothing.
     written |= edited if user.declared else edited - {*entry.omitted}
     values = {name: getattr(declared, name) for name in written}

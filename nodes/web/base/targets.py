@@ -53,7 +53,6 @@ PAGES = (
     "/send",
     "/settlement",
     "/settlement/{}",
-    "/settlement/{}/payouts",
     "/to/{}",
     "/top-ups",
     "/top-ups/several",

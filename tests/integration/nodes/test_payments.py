@@ -103,7 +103,7 @@ def test_with_a_raised_payment_timeout_a_bank_slower_than_the_default_deadlines_
             first = threads.submit(alice.pay, "bob@HDFC", 1)
             wait_until(is_held, "the prepare")
             balance = threads.submit(alice.balance, "HDFC")
-            # A client of an earlier release waits for 5 s. It gets the other balances after 4 s.
+            # A client that waits for only 5 s gets the other balances after 4 s.
             partial = alice.stub.GetBalance(pb.GetBalanceRequest(), timeout=5, metadata=alice.metadata)
             assert (len(partial.balances), partial.unavailable_banks) == (2, ["HDFC"])
             second = threads.submit(alice.pay, "bob@HDFC", 1)

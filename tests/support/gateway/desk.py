@@ -93,6 +93,17 @@ class Desk:
         await self.enrolling.start()
         await self.open()
 
+    async def replace_request(self, proposal, change):
+        """Store ``change(request)`` as the request of a proposal, to imitate one that an earlier release made."""
+        store = self.proposals._store
+
+        async def rewrite(_):
+            held = store.held[proposal.id]
+            held.request = change(held.request)
+            store.update(held, held.proposal.state)
+
+        await store.query(rewrite)
+
     async def log_in(self, name, password=""):
         token = (await self.gateway.access.passwords.log_in(name, password or f"{name}123", CONSOLE)).token
         return Switch(self.enrolling).as_token(token)

@@ -128,15 +128,6 @@ def test_after_an_unknown_outcome_an_error_gives_the_gateways_cause_without_its_
     assert (refusal.message, error.message.endswith(sent.brief_message)) == ("any wording", True)
 
 
-def test_after_an_unknown_outcome_an_error_omits_the_advice_of_a_gateway_of_release_3_1(scripted):
-    sent = rejection_error(BankUnavailable("HDFC"))
-    sent.message, sent.details = "HDFC is unavailable; the payment was not started, retry with the same id", []
-    refusal = from_rpc_error(Failed(sent.code, sent.message, sent.trailing_metadata()))
-    pay, _ = scripted(DeadlineExceeded("late"), refusal, retry=False)
-    _, error = pay(), pay()
-    assert error.message.endswith("HDFC is unavailable")
-
-
 @pytest.mark.parametrize(
     ("amount", "currency", "minor"),
     [

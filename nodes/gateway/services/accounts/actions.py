@@ -48,7 +48,7 @@ async def _refuse_derived_id(request: pb.ChangeAccountRequest | pb.ReversePaymen
     """Raise `InvalidArgument` if a single change would use an ID that the gateway derives for a row or a task.
 
     The decision under such an ID says that the row is done, and an approver does not see the ID. The certificate
-    is exempt, because the commands of 3.0 use such IDs.
+    is exempt, because its calls have no approver.
     """
     if is_payment_id(request.payment_id) and is_derived_id(request.payment_id):
         raise invalid_fields(("payment_id", "must not be a version 8 UUID, which is reserved for batches"))

@@ -55,9 +55,7 @@ def parse_statement(message: pb.BankStatement, settings: RegistryChange | None, 
     entries = [_parse_entry(entry, f"statement.entries[{index}]") for index, entry in enumerate(message.entries)]
     if is_stored and not message.parts:
         return Statement(iban, banks[0], settings.currency, [Part("The statement", entries)], is_legacy=True)
-    if not message.parts:
-        advice = "this request lacks the statement's balances: upgrade the `cluster` command, or use the console"
-        raise InvalidArgument(advice, [("statement.parts", "must not be empty")])
+    check_field("statement.parts", bool(message.parts), "must not be empty")
     check_field("statement.parts", len(message.parts) <= _PARTS_MAX, f"must be at most {_PARTS_MAX}")
     is_complete = sum(part.entry_count for part in message.parts) == len(entries)
     check_field("statement.parts", is_complete, "must have entry counts that add up to the number of entries")

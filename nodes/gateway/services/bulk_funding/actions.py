@@ -1,4 +1,4 @@
-"""The operator's action that runs a batch or a payout (`nodes.gateway.services.proposals.action`)."""
+"""The operator's action that runs a batch (`nodes.gateway.services.proposals.action`)."""
 
 from interbank.names import split_account
 from interbank.sanitize import quote
@@ -11,15 +11,18 @@ from nodes.core.closed_loop.batches import (
     describe_largest,
     is_final_decline,
     limit,
-    payout_window,
     shorten,
 )
 from nodes.core.models import Kind, Reason
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.people import read_owner_names
-from nodes.gateway.services.bulk_funding.codec import parse_batch, parse_run, parse_whole_balances
-from nodes.gateway.services.bulk_funding.payouts import check_payout
+from nodes.gateway.services.bulk_funding.codec import (
+    explain_payout_key,
+    parse_proposed,
+    parse_run,
+    parse_whole_balances,
+)
 from nodes.gateway.services.bulk_funding.preview import (
     find_floats,
     match_batch,
@@ -38,11 +41,9 @@ async def _describe(request: RunBatchRequest, scope: Scope) -> Description:
     await match_batch(engine, batch)
     refuse_contradictions(batch)
     await refuse_lost_row_ids(engine, batch)
-    owed_minor = await check_payout(engine, batch) if batch.window else {}
     rows, left = [it.row for it in batch.rows], [it.row for it in batch.rows if it.is_left]
     total = batch.money(sum(row.amount_minor for row in rows))
-    noun = "stalls" if batch.window else "accounts"
-    accounts = f"{len(batch.by_account):,} {noun}" if len(batch.by_account) > 1 else rows[0].account
+    accounts = f"{len(batch.by_account):,} accounts" if len(batch.by_account) > 1 else rows[0].account
     details = [
         ("Deposits" if batch.kind is Kind.DEPOSIT else "Withdrawals", f"{len(rows):,}"),
         ("Total", total),
@@ -59,26 +60,14 @@ async def _describe(request: RunBatchRequest, scope: Scope) -> Description:
     await preview_batch(engine, batch)
     # The remaining errors are rows that their banks will decline, unless something changes until then.
     warnings = limit([progress.error for progress in batch.rows if progress.error]) + batch.list_warnings()
-    if batch.window:
-        warnings += limit(
-            [
-                f"{row.account} is owed {batch.money(owed_minor[row.account])}, but is paid only"
-                f" {batch.money(row.amount_minor)}: the rest is included in the next window's payout"
-                for row in left
-                if row.amount_minor < owed_minor[row.account]
-            ]
-        )
-        title = f"Pay out {total} to {accounts} for window {batch.window}"
-        details.append(("Effect", "Each stall is paid once for this window, and no more than it is owed."))
-    else:
-        reasons = list(dict.fromkeys(row.reason for row in rows))
-        title = f"Deposit {total} into" if batch.kind is Kind.DEPOSIT else f"Withdraw {total} from"
-        title += f" {accounts}" + (f": {reasons[0]}" if len(reasons) == 1 else "")
-        extent = "whichever batches contain it" if batch.row_ids else "however often this batch is repeated"
-        effect = f"Each row moves its money once, {extent}."
-        if batch.kind is Kind.WITHDRAWAL:
-            effect += " This is an uploaded list and not a window's payout, so nobody has checked what is owed."
-        details += [("Batch", quote(request.batch.key)), ("Effect", effect), ("Reason", shorten(reasons))]
+    reasons = list(dict.fromkeys(row.reason for row in rows))
+    title = f"Deposit {total} into" if batch.kind is Kind.DEPOSIT else f"Withdraw {total} from"
+    title += f" {accounts}" + (f": {reasons[0]}" if len(reasons) == 1 else "")
+    extent = "whichever batches contain it" if batch.row_ids else "however often this batch is repeated"
+    effect = f"Each row moves its money once, {extent}."
+    if batch.kind is Kind.WITHDRAWAL:
+        effect += " This is an uploaded list and not a window's payout, so nobody has checked what is owed."
+    details += [("Batch", quote(request.batch.key)), ("Effect", effect), ("Reason", shorten(reasons))]
     return Description(title, details + warn(*warnings))
 
 
@@ -92,7 +81,7 @@ async def _list_steps(
     request: RunBatchRequest, engine: PaymentEngine, proposed_after: int
 ) -> list[proposal_pb2.ProposalStep]:
     """Return one step for each row of a proposed batch, in the same order. See `is_final_decline`."""
-    batch = parse_batch(request.batch, currency="")  # Only the checks of a preview need the currency.
+    batch = parse_proposed(request.batch)
     await match_batch(engine, batch)
     names = await read_owner_names(engine, batch.by_account)
 
@@ -144,5 +133,5 @@ RUN_BATCH = Action(
     effect=_summarize,
     judge=_judge,
     list_steps=_list_steps,
-    annotate=lambda request: proposal_pb2.Proposal(payout_window=payout_window(request.batch.key)),
+    explain_removed=lambda request: explain_payout_key(request.batch.key),
 )

@@ -1,20 +1,22 @@
 """Converts between the messages of funding.proto and a `nodes.core.closed_loop.batches.Batch`."""
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from uuid import UUID
 
 from interbank.money import PAYMENT_MAX
 from interbank.names import format_transaction_id, normalize_account, payment_id_from_key
-from interbank.sanitize import validate_memo
+from interbank.sanitize import quote, validate_memo
 from interbank.v1 import funding_pb2 as pb
 from interbank.v1.account_pb2 import ChangeAccountRequest
 from interbank.v1.payment_pb2 import DeclineReason, Outcome, TransactionKind
-from nodes.core.closed_loop.batches import Batch, Progress, Row, normalize_row_id, payout_window
+from nodes.core.closed_loop.batches import Batch, Progress, Row, is_payout_row_id, normalize_row_id
 from nodes.core.kinds import FUNDING
 from nodes.core.models import Kind, Transaction
 from nodes.gateway.services.payments.operator_orders import parse_change
 from nodes.rpc.errors import invalid_fields
 
+_PAYOUT_KEY = re.compile(r"payout-window-[1-9][0-9]{0,18}")
 _PLACEHOLDER_ID = str(UUID(int=1))
 
 
@@ -34,6 +36,16 @@ def parse_row(kind: Kind, row: Row, currency: str, actor: str) -> Transaction:
     )
 
 
+def explain_payout_key(key: str) -> str:
+    """Return why a batch cannot have a key that asks for a window's payout, or an empty string for another key."""
+    if _PAYOUT_KEY.fullmatch(key):
+        return (
+            "a batch can no longer pay out a window: start a payout run for the window in the console, or with"
+            " PayoutService.StartPayoutRun, which pays what the stalls are still owed"
+        )
+    return ""
+
+
 def parse_batch(batch: pb.FundingBatch, currency: str) -> Batch:
     """Return a batch in which each malformed row has an error. Raises `InvalidArgument` for any other field."""
     if int(batch.kind) not in FUNDING:
@@ -42,17 +54,30 @@ def parse_batch(batch: pb.FundingBatch, currency: str) -> Batch:
         key = payment_id_from_key(batch.key)
     except ValueError as error:
         raise invalid_fields(("batch.key", str(error))) from None
+    if explanation := explain_payout_key(batch.key):
+        raise invalid_fields(("batch.key", explanation))
     if not batch.rows:
         raise invalid_fields(("batch.rows", "must not be empty"))
-    parsed = Batch(Kind(batch.kind), key, currency, window=payout_window(batch.key))
+    parsed = Batch(Kind(batch.kind), key, currency)
     add_rows(parsed, batch.rows)
     return parsed
 
 
+def parse_proposed(batch: pb.FundingBatch) -> Batch:
+    """Return the batch of a stored proposal, to compare it with the records. It may have paid out a window."""
+    parsed = Batch(Kind(batch.kind), payment_id_from_key(batch.key), currency="")  # Only a preview needs one.
+    for row in batch.rows:
+        parsed.add(_parse_progress(parsed.kind, row))
+    return parsed
+
+
 def add_rows(batch: Batch, rows: Iterable[pb.FundingRow]) -> None:
-    """Append rows to a batch. Each malformed row gets an error."""
+    """Append rows to a batch. Each row that is malformed or has a reserved row ID gets an error."""
     for row in rows:
-        batch.add(_parse_progress(batch.kind, row))
+        progress = _parse_progress(batch.kind, row)
+        if not progress.error and is_payout_row_id(row_id := progress.row.row_id):
+            progress.error = f"the id {quote(row_id)} is reserved for payouts: give the row another id"
+        batch.add(progress)
 
 
 def _parse_progress(kind: Kind, message: pb.FundingRow) -> Progress:

@@ -10,10 +10,9 @@ from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.bulk_funding import actions
 from nodes.gateway.services.bulk_funding.codec import add_rows, parse_batch, parse_run, results_to_proto
 from nodes.gateway.services.bulk_funding.funder import Funder
-from nodes.gateway.services.bulk_funding.payouts import check_payout, payout_lock
-from nodes.gateway.services.bulk_funding.preview import match_batch, preview_batch
+from nodes.gateway.services.bulk_funding.preview import preview_batch
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
-from nodes.gateway.services.proposals.action import current_approval, runs
+from nodes.gateway.services.proposals.action import runs
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import invalid_fields
 
@@ -58,14 +57,7 @@ class FundingService(funding_pb2_grpc.FundingServiceServicer):
     async def RunBatch(self, request: pb.RunBatchRequest, context: Context) -> pb.RunBatchResponse:
         """Order the rows that have not been committed yet."""
         batch, actor = parse_run(request, self._currency), actor_of(current_caller(), request.actor)
-        if batch.window:
-            async with payout_lock(self._engine):
-                await match_batch(self._engine, batch)
-                approval = current_approval.get()
-                await check_payout(self._engine, batch, approval.proposed_after if approval else None)
-                await self._funder.run(batch, actor)
-        else:
-            await self._funder.run(batch, actor)
+        await self._funder.run(batch, actor)
         return pb.RunBatchResponse(results=await self._encode(batch.rows, request.batch.rows))
 
     async def _encode(

@@ -41,7 +41,6 @@ _ID = re.compile(r"[0-9A-Za-z_-]{1,64}")
 _ORIGIN = re.compile(r"(https?://)(?:[^/?#]*@)?([^/?#]*)", re.IGNORECASE)
 _END_OF_IMPORT = Endpoint("imported", "")
 """This deleted endpoint records the end of an import that has left no other row."""
-_OLD_API = "the HTTP API runs an older release than the gateway: the cluster's operator must upgrade it"
 
 
 class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
@@ -61,8 +60,6 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         self, request: pb.AuthorizeEndpointChangeRequest, context: Context
     ) -> pb.AuthorizeEndpointChangeResponse:
         """Make a change with the caller's authority, and record it in the audit log."""
-        if not request.HasField("values"):
-            raise FailedPrecondition(_OLD_API)
         caller, name, words = current_caller(), current_principal().user, request.change.split()
         valid_from = current_call.get().peer.valid_from
 
@@ -105,8 +102,6 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
 
     async def CheckEndpoint(self, request: pb.CheckEndpointRequest, context: Context) -> pb.CheckEndpointResponse:
         """Return an endpoint, and compare the sender's cursors with the history, which a recovery can change."""
-        if request.user:  # Release 2.0 would take any response for a suspension.
-            raise FailedPrecondition(_OLD_API)
         _require_few(request.cursors, "cursors")
         caller = current_caller()
 

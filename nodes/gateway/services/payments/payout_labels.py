@@ -11,7 +11,7 @@ from uuid import UUID
 from interbank.payment_files import file_payment_id
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import settlement_pb2
-from nodes.core.closed_loop.batches import payout_row
+from nodes.core.closed_loop.batches import payout_row_id
 from nodes.core.closed_loop.payouts import payout_id_of
 from nodes.core.kinds import FUNDING
 from nodes.core.models import Kind
@@ -56,9 +56,9 @@ async def find_month(number: int, state: GatewayState) -> date | None:
 
 @lru_cache(maxsize=4096)  # An open wallet reads its history every second.
 def _find_window(payment_id: str, account: str, newest: int) -> int:
-    """Return the window for which a batch, as in release 3.1, has paid out with this payment ID, or else 0."""
+    """Return the window for which a stored batch has paid out with this payment ID, or else 0."""
     for number in range(newest, 0, -1):
         # The last eight digits number the attempts.
-        if file_payment_id("", payout_row(number, account, 0, 0).row_id, 0)[:-8] == payment_id[:-8]:
+        if file_payment_id("", payout_row_id(number, account), 0)[:-8] == payment_id[:-8]:
             return number
     return 0

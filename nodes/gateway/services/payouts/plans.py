@@ -29,7 +29,6 @@ from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import parse_field
 from nodes.gateway.registry.people import read_owner_names
-from nodes.gateway.services.bulk_funding.payouts import find_owed
 from nodes.gateway.services.bulk_funding.preview import read_bank
 from nodes.gateway.services.payout_evidence.stops import require_plannable
 from nodes.gateway.services.payouts.codec import run_to_proto
@@ -40,6 +39,7 @@ from nodes.gateway.services.payouts.records import (
     load_started_runs,
     read_pages,
 )
+from nodes.gateway.services.payouts.takings import find_owed
 from nodes.rpc.errors import FailedPrecondition, invalid_fields
 from nodes.storage.copy import pages
 from nodes.storage.gateway_changes import GatewayChanges

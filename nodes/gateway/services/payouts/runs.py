@@ -11,7 +11,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from nodes.common.clock import clock
-from nodes.core.closed_loop.batches import PAYOUT_REASON, account_of, is_final_decline
+from nodes.core.closed_loop.batches import account_of, is_final_decline
 from nodes.core.closed_loop.payout_plans import Payee, find_obstacle, is_expired, void_earlier_plans
 from nodes.core.closed_loop.payouts import (
     LeftOut,
@@ -28,15 +28,16 @@ from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.bulk_funding.attempts import Series, load_series
 from nodes.gateway.services.bulk_funding.funder import Funder
-from nodes.gateway.services.bulk_funding.payouts import find_owed, payout_lock
 from nodes.gateway.services.payout_evidence.stops import require_startable
 from nodes.gateway.services.payouts.pain import digest_file, write_file
 from nodes.gateway.services.payouts.records import PAGE, load_payees, load_started_runs, read_payouts, require_run
+from nodes.gateway.services.payouts.takings import find_owed, payout_lock
 from nodes.gateway.services.proposals.action import after_first_commit
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, RpcError, Unavailable
 from nodes.storage.copy import pages
 from nodes.storage.gateway_tables import save_payouts
 
+_STALL_REASON = "Payout for window {}"
 _MEMBER_REASON = "Payout to your bank account"
 _IN_FLIGHT_POLL_S = 0.05
 
@@ -80,7 +81,7 @@ async def start_run(
             return
         with after_first_commit():
             owed_minor = await find_owed(engine, run.window) if run.window else {}
-            reason = PAYOUT_REASON.format(run.window) if run.window else _MEMBER_REASON
+            reason = _STALL_REASON.format(run.window) if run.window else _MEMBER_REASON
             for page in pages(await _list_planned(engine, run), PAGE):
                 advance = partial(_advance, page, partial(_find_obstacle, run, owed_minor))
                 try:

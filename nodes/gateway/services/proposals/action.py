@@ -142,6 +142,11 @@ class Action(Generic[Request]):
     The RPC and ``list_steps`` must then compare each row's premises with `shown_premises`.
     """
 
+    explain_removed: Callable[[Request], str] = lambda _: ""
+    """Names the replacement if a request uses a feature that has been removed, or else returns an empty string.
+
+    Such a call is refused, and such a stored proposal is cancelled. The request still has its unknown fields.
+    """
     admit: Callable[[Request, Scope], Awaitable[None]] = _nothing
     """Checks every request of an operator's session, in any cluster, before anything else."""
     is_protective: Callable[[Request], bool] = lambda _: False

@@ -119,6 +119,8 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         """Run a call that `ApprovalGate` intercepted, or store it as a proposal and raise `AwaitingApproval`."""
         if (row := self._rows.get(type(require_decoded(call.request)))) is None:
             raise FailedPrecondition(f"{call.method} cannot be shown to a second approver: declare its action")
+        if explanation := row.action.explain_removed(call.request):
+            raise InvalidArgument(explanation)
         verdict = Verdict.RUN
         if is_operators_session(call.authenticated_caller):
             request, scope = _attribute(call), Scope(self._engine, self._access, call)

@@ -295,6 +295,8 @@ class ProposalStore:
             self.held[held.proposal.id] = held
             if held.is_running:
                 self.update(held, pb.PROPOSAL_STATE_UNCONFIRMED, "the gateway was restarted")
+            if explanation := held.action.explain_removed(held.request):
+                self.cancel(held, explanation)
         self._is_loaded = True
 
     def _seal(self, held: Held) -> ProposalRow:

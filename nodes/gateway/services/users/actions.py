@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from functools import partial
 from operator import attrgetter
 
+from google.protobuf.unknown_fields import UnknownFieldSet
 from msgspec.structs import replace
 
 from interbank.money import format_money
@@ -61,6 +62,8 @@ from nodes.rpc.errors import FailedPrecondition, NotFound
 _Inviting = Granting | pb.SecureUserRequest
 _Leaving = pb.OffboardUserRequest | pb.OffboardUsersRequest
 
+_PAID_MINOR_NUMBER = 160
+"""A reserved field of `ChangeUserRequest`. If it were ignored, a leaver who has been paid would be paid again."""
 _PROTECTIVE_FIELDS = frozenset({"name", "actor", "reason", "idempotency_key", "end_sessions"})
 """A `ChangeUserRequest` that has only these, or also disables the user, gives nobody any access."""
 _FIELDS_WITHOUT_CREDENTIALS = frozenset(
@@ -98,6 +101,15 @@ _ROLES = {
 
 
 # -- checks ---------------------------------------------------------------------
+
+
+def _explain_paid_minor(request: pb.ChangeUserRequest) -> str:
+    if any(field.field_number == _PAID_MINOR_NUMBER for field in UnknownFieldSet(request)):
+        return (
+            "`paid_minor` has been removed from ChangeUser: mark the user's owed payouts as paid by hand in the"
+            " console, or with PayoutService.ResolvePayouts"
+        )
+    return ""
 
 
 def _unprotective_fields(request: pb.ChangeUserRequest) -> set[str]:
@@ -273,7 +285,7 @@ async def _describe_user_change(request: pb.ChangeUserRequest, scope: Scope) -> 
         details.append(("Sessions", "The user is logged out everywhere."))
     if request.remove_merchant:
         details.append(("Merchant", "Removed: the user can no longer ask others for money."))
-    details += await _describe_payout(request, user, scope.engine, currency)
+    details += await _describe_debt(request, user, scope.engine, currency)
     details += await _describe_new_contact(request, user, scope.engine)
     details += [*mail_details, *_describe_common_fields(request, user, currency)]
     subjects = ", ".join(dict.fromkeys(label.lower() for label, _ in details[1:-1])) or "nothing"
@@ -294,14 +306,10 @@ def _warn_of_merchant_change(request: pb.ChangeUserRequest, user: User) -> str:
     return _LOGIN_BY_MAIL if request.HasField("merchant") and loses_mailed_login(user) else ""
 
 
-async def _describe_payout(
+async def _describe_debt(
     request: pb.ChangeUserRequest, user: User, engine: PaymentEngine, currency: str
 ) -> list[Detail]:
-    """Describe the record of a leaver's payment, or warn of a change to the name of an unpaid leaver."""
-    if request.paid_minor:
-        await engine.query(partial(claims.require_owed, user, request.paid_minor))
-        paid = format_money(request.paid_minor, currency)
-        return [("Final payout", f"The user is no longer owed {paid}. Check that it has really been paid.")]
+    """Warn of a change to the name of an unpaid leaver."""
     payouts = await engine.query(lambda state: claims.load_payouts(state.store, [user]))
     if request.HasField("display_name") and (owed_minor := claims.sum_owed(payouts[user.name])):
         return [("Still owed", f"The user has not been paid {format_money(owed_minor, currency)} yet.")]
@@ -547,6 +555,7 @@ CHANGE_USER = Action(
     pb.ChangeUserRequest,
     subject=_name_user,
     describe=_describe_user_change,
+    explain_removed=_explain_paid_minor,
     premises=premises.of_grant,
     effect=lambda request: (
         {field.name for field, _ in (*request.ListFields(), *request.limits.ListFields())} - {"idempotency_key"}

@@ -10,21 +10,12 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
-from nodes.core.closed_loop.payouts import (
-    LeftOut,
-    Payout,
-    PayoutResolution,
-    PayoutState,
-    new_payout_id,
-    state_of,
-)
+from nodes.core.closed_loop.payouts import LeftOut, Payout, PayoutState, new_payout_id, state_of
 from nodes.core.models import Decision
 from nodes.core.users.registry import Fingerprint, Task, User
 from nodes.core.validation import format_payment_id
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.services.bulk_funding.attempts import Series, load_outcomes, load_series
-from nodes.gateway.services.payout_evidence.returns import require_no_recall
-from nodes.rpc.errors import FailedPrecondition
 from nodes.storage.gateway_tables import save_payouts
 from nodes.storage.interface import GatewayStore
 
@@ -118,38 +109,6 @@ async def record_claims(state: GatewayState, users: Collection[User]) -> dict[st
     return _by_user(users, stored, claims)
 
 
-def _owed(payouts: Iterable[Payout]) -> list[Payout]:
-    return [payout for payout in payouts if state_of(payout) is PayoutState.OWED]
-
-
 def sum_owed(payouts: Iterable[Payout]) -> int:
     """Return the money that has left a wallet, and that is in no file for the bank, in minor units."""
-    return sum(payout.amount_minor for payout in _owed(payouts))
-
-
-async def require_owed(user: User, paid_minor: int, state: GatewayState) -> list[Payout]:
-    """Return a user's owed payouts. Raises `FailedPrecondition` unless their sum is ``paid_minor``.
-
-    The amount 0 stands for no payment, and returns nothing.
-    """
-    if not paid_minor:
-        return []
-    owed = _owed((await load_payouts(state.store, [user]))[user.name])
-    if paid_minor != sum_owed(owed):
-        raise FailedPrecondition(
-            f"{user.name} is not owed this amount, or it has been paid or is in a payout run: open the user's page"
-        )
-    await require_no_recall(owed, state)
-    return owed
-
-
-async def record_paid(owed: Collection[Payout], actor: str, now_us: int, state: GatewayState) -> None:
-    """Mark the result of `require_owed` as paid by hand."""
-    resolution, sequence = PayoutResolution.PAID_BY_HAND, state.coordinator.last_sequence
-    if paid := [
-        replace(
-            payout, resolution=resolution, resolved_at_us=now_us, resolved_by=actor, resolved_sequence=sequence
-        )
-        for payout in owed
-    ]:
-        await state.store.commit(save_payouts(paid))
+    return sum(payout.amount_minor for payout in payouts if state_of(payout) is PayoutState.OWED)

@@ -134,7 +134,8 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         check_field("users", len(request.users) <= USERS_PAGE, f"must contain at most {USERS_PAGE} users")
         check_field("users", request.is_last or bool(request.users), "must not be empty, except on the last page")
         check_field("after", not request.after or is_user_name(request.after), "must be a user name")
-        check_field("mode", request.mode in pb.ApplyMode.values(), "must be a known mode")
+        has_mode = request.mode in (pb.APPLY_MODE_ADD, pb.APPLY_MODE_OVERWRITE)
+        check_field("mode", has_mode, "must be APPLY_MODE_ADD, or APPLY_MODE_OVERWRITE to change existing users")
         declared = {
             each.name: codec.declared_from_proto(
                 each, self._registry.retired, is_sandbox=self._registry.is_sandbox
@@ -196,9 +197,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             await self._require_applicable(state, fold_currency(request.currency))
             digest = await state.store.registry.note(USERS_NOTE)
             response = pb.ApplyBanksResponse(
-                users_digest=digest if digest.isalnum() else "",
-                has_provider_options=True,
-                retired_banks=registry.retired,
+                users_digest=digest if digest.isalnum() else "", retired_banks=registry.retired
             )
             for name in sorted(declared.keys() & registry.retired):  # An old file must not prevent a start.
                 del declared[name]
@@ -570,7 +569,6 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             use, old = await check_key(request, state), await require_user(name, state)
             if use.earlier:
                 return *await self._repeat(old, request, use, caller, why, state), use
-            paid = await claims.require_owed(old, request.paid_minor, state)
             new = rules.set_role(old, role or old.role)
             if merchant or request.remove_merchant:
                 new = rules.set_merchant(new, keep_float(old.merchant, merchant))
@@ -582,7 +580,6 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
             # A request that changes nothing still uses up its key.
             if new == old and not (
                 use.fingerprint
-                or paid
                 or password_hashes
                 or await changed_display_names(state.store, names, 0, contacts, languages)
             ):
@@ -593,8 +590,6 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
                 self._require_staff_provider(old, new)
             self._access.authenticator.require_current(caller)
             new = replace(new, fingerprint=use.fingerprint)
-            # Before the key is used up, so that a crash cannot leave her owed after a confirmed repeat.
-            await claims.record_paid(paid, why[0], clock.now_us(), state)
             [new] = await self._registry.commit_users(
                 state,
                 caller,

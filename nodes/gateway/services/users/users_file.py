@@ -44,9 +44,7 @@ async def plan_page(
         elif entry is None:
             new = remove(added)
         elif old:
-            new = user_plan.plan_overwrite(
-                old, entry, pending.get(name, ()), actor, currency, only_edits=not request.mode
-            )
+            new = user_plan.plan_overwrite(old, entry, pending.get(name, ()), actor, currency)
         has_declared_password = bool(entry and new.password_digest == digest_password(entry.password_hash))
         if entry and has_declared_password:
             # Also if the user is unchanged: after a recovery, only the file may have the hash.

@@ -504,8 +504,7 @@ async def _send(
     if response.payment.outcome != payment_pb2.OUTCOME_COMMITTED:
         return Answer(Result.DECLINED, PaymentView.from_proto(response.payment).reason)
     view.checkout.MergeFrom(response.checkout)
-    # The response omits refunds and captures, and a gateway of release 3.0 omits the checkout.
-    if view.checkout.payee_account and not (response.replayed or view.checkout.is_manual_capture):
+    if not (response.replayed or view.checkout.is_manual_capture):  # The response omits refunds and captures.
         view.payment.CopyFrom(response.payment)
     return Answer(Result.COMMITTED, is_new=not response.replayed)
 

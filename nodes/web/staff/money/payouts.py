@@ -6,7 +6,6 @@ JavaScript, and the form that downloads a file must, because htmx cannot save a 
 
 from collections.abc import Awaitable, Iterable
 from typing import Annotated, NamedTuple
-from urllib.parse import urlencode
 from zoneinfo import ZoneInfo
 
 from fastapi import APIRouter, Form, Path, Query, Request, Response
@@ -25,10 +24,9 @@ from nodes.presentation import payout_spreadsheet
 from nodes.presentation import payouts as words
 from nodes.presentation.payout_evidence import NO_ORDER_WAITS, parse_loss
 from nodes.presentation.reconciliation import name_period
-from nodes.web.base.pages import load_page, page, redirect
+from nodes.web.base.pages import load_page, page
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
-from nodes.web.staff.money.settlement import Number
 
 _PERIODS_MAX = 36
 """Older windows are paid out from their own pages."""
@@ -151,12 +149,6 @@ async def show_payouts(
     }
     proposals = _open_by_run(await _list_proposals(console, session))
     return page(request, "payouts.html.j2", 200, open_proposals=proposals, words=words, **context)
-
-
-@router.get("/settlement/{number}/payouts", dependencies=[requires_role_for("PayoutService/PreviewPayoutRun")])
-async def redirect_to_preview(number: Number) -> Response:
-    """Keep the links of release 3.1 working."""
-    return redirect(f"/payouts/new?{urlencode({'window': number})}")
 
 
 @router.get("/payouts/new")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodes.core.closed_loop.batches import Batch, Progress, Row, payout_row
+from nodes.core.closed_loop.batches import Batch, Progress, Row
 from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
 
 ALL = 0
@@ -19,8 +19,8 @@ def declined(amount_minor):
     return paid(amount_minor, outcome=Outcome.DECLINED)
 
 
-def match(rows, attempts, outcomes, window=0):
-    batch = Batch(Kind.WITHDRAWAL, "key", "INR", window=window)
+def match(rows, attempts, outcomes):
+    batch = Batch(Kind.WITHDRAWAL, "key", "INR")
     for row in rows:
         batch.add(Progress(row))
     batch.match("bob@HDFC", attempts, outcomes)
@@ -73,7 +73,3 @@ def test_the_records_decide_each_row(rows, attempts, outcomes, expected):
 def test_a_transaction_that_completes_no_row_causes_a_warning(amount_minor, warnings):
     batch = match([Row("bob@HDFC", amount_minor, "why")], [paid(5), paid(7)], {})
     assert len(batch.list_warnings()) == warnings
-
-
-def test_only_its_row_id_completes_a_payout():
-    assert match([payout_row(3, "bob@HDFC", 5, 1)], [paid(5)], {}, window=3).rows[0].is_left

@@ -32,7 +32,6 @@ from tests.support.credentials import Authority, encode_part
 from tests.support.fake_provider import CLIENT_ID, fake_provider, public_jwk, rsa_key, sign
 from tests.support.gateway.administered import BANKS, entry, hash_cheaply
 from tests.support.gateway.enrolling import USERS
-from tests.support.registry import users_request
 
 DISCOVERY = "/.well-known/openid-configuration"
 CHUNKED = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"
@@ -390,13 +389,13 @@ async def test_an_operator_with_a_subject_has_no_password_by_any_way(gateway):
     admin = gateway.administered
     await admin.log_in("dave")
     assert (await admin.change("dave", subject="3")).sessions == 0
-    await admin.call("ApplyUsers", users_request(USERS))
+    await admin.apply_page(USERS)
     with pytest.raises(Unauthenticated):
         await admin.log_in("dave")
     with pytest.raises(FailedPrecondition, match="both a subject and a password"):
         await admin.change("dave", password_hash=hash_cheaply("dave123"))
     with pytest.raises(FailedPrecondition, match="both a subject and a password"):
-        await admin.call("ApplyUsers", users_request([USERS[0], entry("dave", Role.OPERATOR)]))
+        await admin.apply_page([USERS[0], entry("dave", Role.OPERATOR)])
     await admin.change("dave", subject="")
     with pytest.raises(Unauthenticated):
         await admin.log_in("dave")

@@ -134,8 +134,3 @@ async def test_a_repeated_call_neither_rotates_twice_nor_revives_a_deleted_endpo
 async def test_text_that_postgres_cannot_store_is_rejected(hooks):
     with pytest.raises(InvalidArgument):
         await hooks.change("description", description="\0")
-
-
-async def test_an_api_of_release_2_0_is_refused_so_that_it_suspends_nothing(hooks):
-    with pytest.raises(FailedPrecondition):
-        await hooks.webhooks.CheckEndpoint(pb.CheckEndpointRequest(endpoint_id="we_2", user="alice"))

@@ -12,7 +12,6 @@ from interbank.v1 import bank_statement_pb2, proposal_pb2
 from interbank.v1 import payout_pb2 as pb
 from nodes.bank_statements.transfers import request_import
 from nodes.common.clock import clock
-from nodes.core.closed_loop.batches import payout_row
 from nodes.core.closed_loop.payout_evidence import day_of
 from nodes.core.closed_loop.payouts import (
     DestinationSource,
@@ -256,19 +255,6 @@ async def test_a_started_run_is_finished_or_abandoned_but_its_file_waits(treasur
     await treasury.call("DownloadPayoutFile", run_id=run_ids[0], actor="root")
 
 
-async def test_a_list_of_a_windows_payouts_is_stopped_like_a_run(treasury):
-    await treasury.desk.gateway.change("bob", merchant={"name": "Stall"})
-    await treasury.move("bob", Kind.DEPOSIT, 5)
-    await treasury.call("CloseWindow", number=1, actor="root")
-    await recall_top_up(treasury)
-    batch = {
-        "kind": Kind.WITHDRAWAL,
-        "key": "payout-window-1",
-        "rows": [payout_row(1, "bob@HDFC", 5, 1)._asdict()],
-    }
-    assert await reason_of(treasury.call("RunBatch", batch=batch, actor="root")) == STOPPED
-
-
 async def test_a_strangers_credits_and_a_returned_payout_stop_nothing(treasury):
     await treasury.send_and_return(10)
     await treasury.upload(*(treasury.credit(1, text=text) for text in (LOST_RUN, LOST_PAYOUT, "hello")))
@@ -288,8 +274,6 @@ async def test_a_recalled_top_up_is_not_paid_by_hand_either(treasury):
     claim = await treasury.withdraw(OPENING_MINOR, run_id="")
     await recall_top_up(treasury)
     assert await reason_of(treasury.resolve("PAID_BY_HAND", claim)) == STOPPED
-    paying = treasury.call("ChangeUser", name="alice", paid_minor=OPENING_MINOR, idempotency_key="k", **WHY)
-    assert await reason_of(paying) == STOPPED
     assert await treasury.state(claim) is PayoutState.OWED
 
 

@@ -15,7 +15,7 @@ from interbank.v1 import payout_pb2 as pb
 from interbank.v1 import proposal_pb2
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, ListPaymentsRequest
 from nodes.common.clock import clock
-from nodes.core.closed_loop.batches import payout_row
+from nodes.core.closed_loop.batches import Row, payout_row_id
 from nodes.core.closed_loop.payout_plans import PLAN_LIFETIME_US
 from nodes.core.closed_loop.payouts import (
     DestinationSource,
@@ -35,6 +35,7 @@ from nodes.gateway.services.payouts import runs
 from nodes.gateway.services.payouts.pain import digest_file, write_file
 from nodes.gateway.services.proposals.service import AwaitingApproval
 from nodes.gateway.services.proposals.store import LIFETIME_S
+from nodes.rpc.context import set_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, Unavailable
 from nodes.storage.gateway_tables import save_bank_transfers, save_payouts
 from tests.support.gateway.bank_statements import IBAN, give_iban
@@ -445,16 +446,23 @@ async def test_an_old_or_incomplete_plan_cannot_be_started(office):
     assert await refusal(office.start(run.id)) == "NOT_FOUND"
 
 
-async def test_two_windows_and_a_batch_of_an_earlier_release_pay_the_same_takings_once(desk, office):
+async def pay_as_batch(desk, amount_minor):
+    """Withdraw alice's takings of the first window as a batch of release 3.1 or 3.2 did."""
+    row = Row("alice@HDFC", amount_minor, "Payout for window 1", payout_row_id(1, "alice@HDFC"))
+    set_caller(desk.dave)
+    await Funder(desk.gateway.engine, desk.gateway.submitter, "INR").order(Kind.WITHDRAWAL, [row], "dave")
+
+
+@pytest.mark.parametrize("has_batch_paid", [False, True])
+async def test_two_windows_and_a_stored_batch_pay_the_same_takings_once(desk, office, has_batch_paid):
     await office.open_stall(1, 2)
     await office.change("alice", Kind.DEPOSIT, 5 * OPENING_MINOR)
     run_ids = await office.plan(window=1), await office.plan(window=2)
-    row = payout_row(1, "alice@HDFC", OPENING_MINOR, 1)._asdict()
-    batch = {"kind": Kind.WITHDRAWAL, "key": "payout-window-1", "rows": [row]}
-    calls = *map(office.start, run_ids), desk.call(OPERATOR, "RunBatch", batch=batch, actor="root")
-    *_, batch_result = await asyncio.gather(*calls, return_exceptions=True)
+    if has_batch_paid:
+        await pay_as_batch(desk, OPENING_MINOR)
+    await asyncio.gather(*map(office.start, run_ids), return_exceptions=True)
     outcomes = [(await office.outcomes(run_id))["alice"] for run_id in run_ids]
-    outcomes.append("OWED_LESS" if isinstance(batch_result, FailedPrecondition) else "OPEN")
+    outcomes.append("OPEN" if has_batch_paid else "OWED_LESS")
     assert (sorted(outcomes), office.bank.gains()[0]) == (["OPEN", "OWED_LESS", "OWED_LESS"], 4 * OPENING_MINOR)
 
 
@@ -466,12 +474,11 @@ async def test_a_history_marks_a_payout_and_its_month_by_the_id_and_not_by_the_m
         return [(it.is_payout, it.payout_month) for it in payments if it.kind == Kind.WITHDRAWAL]
 
     await office.open_stall(1, 2)
-    row = payout_row(1, "alice@HDFC", 1, 1)._asdict()
-    imitation = {"kind": Kind.WITHDRAWAL, "key": "other", "rows": [row | {"row_id": "other"}]}
+    row = Row("alice@HDFC", 1, "Payout for window 1", "other")._asdict()
+    imitation = {"kind": Kind.WITHDRAWAL, "key": "other", "rows": [row]}
     await desk.call(OPERATOR, "RunBatch", batch=imitation, actor="root")
     if is_batch:
-        batch = {"kind": Kind.WITHDRAWAL, "key": "payout-window-1", "rows": [row]}
-        await desk.call(OPERATOR, "RunBatch", batch=batch, actor="root")
+        await pay_as_batch(desk, 1)
     else:
         await office.start(await office.plan(window=1))
 

@@ -6,25 +6,26 @@ from uuid import uuid4
 import pytest
 from msgspec import msgpack
 
-from interbank.names import payment_id_from_key
 from interbank.v1 import bank_statement_pb2, funding_pb2
 from interbank.v1 import proposal_pb2 as pb
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED
 from nodes.bank_statements.transfers import request_import
 from nodes.common.clock import clock
-from nodes.core.closed_loop.batches import payout_row
+from nodes.core.closed_loop.batches import Row, payout_row_id
 from nodes.core.models import Kind, Reason, VoteKind
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.attempts import Series
+from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.proposals import store as proposal_store
 from nodes.presentation import cautions
+from nodes.rpc.context import set_caller
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tests.support.gateway.bank_statements import give_iban, statement_of, transfer
 from tests.support.gateway.calling import refusal
 from tests.support.gateway.desk import AS_DAVE, DEPOSIT
 from tests.support.gateway.desk import desk as desk
-from tests.support.gateway.engine import OPERATOR, settle
+from tests.support.gateway.engine import OPERATOR
 from tests.support.gateway.funding import OPENING_MINOR, LedgerConnection
 
 LEFT, DONE, DECLINED = pb.STEP_STATE_LEFT, pb.STEP_STATE_DONE, pb.STEP_STATE_DECLINED
@@ -89,9 +90,10 @@ def listing(*rows, kind=Kind.DEPOSIT, key="may", has_ids=False):
     return request
 
 
-def payout(account=ALICE, amount_minor=500, window=1, **changes):
-    row = payout_row(window, account, amount_minor, 1)._replace(**changes)._asdict()
-    batch = {"kind": Kind.WITHDRAWAL, "key": f"payout-window-{window}", "rows": [row]}
+def payout(*accounts):
+    """Return the request with which release 3.2 paid 5.00 to each account for the first window."""
+    rows = [Row(account, 500, "Payout for window 1", payout_row_id(1, account))._asdict() for account in accounts]
+    batch = {"kind": Kind.WITHDRAWAL, "key": "payout-window-1", "rows": rows}
     return funding_pb2.RunBatchRequest(batch=batch, actor="root")
 
 
@@ -138,89 +140,36 @@ async def test_a_single_change_cannot_use_a_derived_id(desk, method, fields):
     assert await refusal(desk.call(desk.dave, method, **fields)) == "INVALID_ARGUMENT payment_id"
 
 
-async def test_a_list_with_the_name_of_a_payout_neither_completes_nor_blocks_it(desk, office):
-    await office.change(ALICE, Kind.DEPOSIT, 500)
-    await office.close_window(1)
-    named = listing((ALICE, 1), kind=Kind.WITHDRAWAL, key=payment_id_from_key("payout-window-1"))
-    proposal = await desk.propose("RunBatch", named)
-    assert not (await office.accept(proposal)).payout_window
-    for amount_minor in 1, 499:
-        preview = await desk.call(desk.dave, "PreviewBatch", batch=payout(amount_minor=amount_minor).batch)
-        assert (preview.results[0].outcome, preview.results[0].error) == (0, "")
-
-
 # -- payouts --------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    ("request_", "error"),
-    [
-        (payout(amount_minor=501), FailedPrecondition),
-        (payout(BOB), FailedPrecondition),
-        (payout(window=2), FailedPrecondition),
-        (payout(reason="Paid in cash"), InvalidArgument),
-        (payout(row_id=f"payout/1/{BOB}"), InvalidArgument),
-        (payout(row_id=""), InvalidArgument),
-        (listing((ALICE, 5), key="payout-window-1"), InvalidArgument),
-    ],
-)
-@pytest.mark.parametrize("is_cashier", [False, True])
-async def test_the_gateway_refuses_a_payout_that_is_not_owed(desk, office, request_, error, is_cashier):
-    if is_cashier:
-        await desk.gateway.change("bob", merchant={"name": "Desk", "is_cashier": True})
-    for account in ALICE, BOB:
-        await office.change(account, Kind.DEPOSIT, 500)
-    await office.close_window(1)
+@pytest.mark.parametrize("request_", [payout(ALICE), listing((ALICE, 5), key="payout-window-1")])
+async def test_a_batch_cannot_pay_out_a_window(desk, office, request_):
     await office.change(ALICE, Kind.DEPOSIT, 500)
+    await office.close_window(1)
     for caller in desk.dave, OPERATOR:
-        with pytest.raises(error):
+        with pytest.raises(InvalidArgument, match="StartPayoutRun"):
             await desk.call(caller, "RunBatch", request_)
-    assert (await desk.states(), office.hdfc.gains()) == ([], [1000, 500])
+        with pytest.raises(InvalidArgument, match="StartPayoutRun"):
+            await desk.call(caller, "PreviewBatch", batch=request_.batch)
+    assert (await desk.states(), office.hdfc.gains()) == ([], [500, 0])
 
 
-async def test_the_payouts_of_two_windows_do_not_pay_the_same_takings_even_at_once(desk, office):
-    await office.change(ALICE, Kind.DEPOSIT, 500)
-    for number in 1, 2:
-        await office.close_window(number)
-    proposals = [await desk.propose("RunBatch", payout(window=number)) for number in (1, 2)]
-    assert [(proposal.payout_window, warnings_of(proposal)) for proposal in proposals] == [(1, []), (2, [])]
-    office.hdfc.is_silent = True
-    accepted = asyncio.gather(*map(office.accept, proposals))
-    for _ in range(100):
-        await settle(desk.gateway.engine)
-    office.hdfc.respond()
-    assert {proposal.state for proposal in await accepted} == {pb.PROPOSAL_STATE_DONE, pb.PROPOSAL_STATE_REFUSED}
-    assert office.hdfc.gains() == [0, 0]
-
-
-async def test_a_payout_of_3_1_0_is_finished_although_its_declined_stall_was_paid_by_hand(
-    desk, office, monkeypatch
-):
-    await desk.gateway.change("bob", merchant={"name": "Shop"})
-    for account in ALICE, AWAY:
-        await office.change(account, Kind.DEPOSIT, 500)
-    await office.close_window(1)
-    store_as_release_3_1_0(desk, monkeypatch)
-    request = payout()
-    request.batch.rows.add(
-        line=2, account=AWAY, amount_minor=500, reason="Payout for window 1", row_id=f"payout/1/{AWAY}"
-    )
-    proposal = await desk.propose("RunBatch", request)
-    await office.change(ALICE, Kind.FREEZE)
-    await office.interrupt(proposal)
-    await office.change(ALICE, Kind.UNFREEZE)
-    await office.change(ALICE, Kind.WITHDRAWAL, 500)
+@pytest.mark.parametrize("has_begun", [False, True])
+async def test_a_stored_proposal_of_a_payout_batch_ends_and_shows_what_it_has_paid(desk, office, has_begun):
+    proposal = await desk.propose("RunBatch", listing((AWAY, 500), kind=Kind.WITHDRAWAL))
+    if has_begun:
+        await office.interrupt(proposal)
+        set_caller(desk.dave)
+        paid = Row(ALICE, 500, "Payout for window 1", payout_row_id(1, ALICE))
+        await Funder(desk.gateway.engine, desk.gateway.submitter, "INR").order(Kind.WITHDRAWAL, [paid], "dave")
+    await desk.replace_request(proposal, lambda _: payout(ALICE, AWAY))
     await office.restart()
-    finished = await office.accept(proposal)
-    assert (states_of(finished), finished.payout_window) == ([DECLINED, DONE], 1)
-    assert [bank.gains() for bank in office.banks] == [[0, 0], [0, 0]]
-
-
-async def test_the_approver_is_warned_of_a_stall_that_is_paid_less_than_it_is_owed(desk, office):
-    await office.change(ALICE, Kind.DEPOSIT, 500)
-    await office.close_window(1)
-    [warning] = warnings_of(await desk.propose("RunBatch", payout(amount_minor=1)))
-    assert "5.00" in warning
+    ended = await office.accept(proposal)
+    assert ended.state == (pb.PROPOSAL_STATE_UNCONFIRMED if has_begun else pb.PROPOSAL_STATE_CANCELLED)
+    assert (ended.can_finish, "StartPayoutRun" in ended.explanation) == (False, True)
+    assert states_of(ended) == [DONE if has_begun else LEFT, LEFT]
+    assert [bank.gains() for bank in office.banks] == [[-500 * has_begun, 0], [0, 0]]
 
 
 # -- what the approver reads ----------------------------------------------------

@@ -56,7 +56,7 @@ EXAMPLES = {
             _USER_VARIANTS
             | {"name": "alice", "invite": None, "is_disabled": False}
             | dict.fromkeys(("end_sessions", "remove_merchant", "restore_mail_links"), True)
-            | {"keep_mandates": True, "remove_passkeys": Refused(True), "paid_minor": 7}
+            | {"keep_mandates": True, "remove_passkeys": Refused(True)}
             | dict.fromkeys(("remove_per_payment_limit", "remove_per_day_limit"), True)
         ),
         prepare=accept_any_amount,

@@ -25,7 +25,6 @@ from nodes.rpc.errors import (
 from tests.support.gateway.administered import entry, hash_cheaply
 from tests.support.gateway.engine import store_decisions
 from tests.support.gateway.enrolling import USERS
-from tests.support.registry import users_request
 
 
 def payment(payer, payee, **fields):
@@ -210,8 +209,8 @@ async def test_an_operator_cannot_make_more_of_an_enrolled_customer(enrolling, c
 async def test_users_json_neither_takes_over_nor_removes_an_enrolled_customer(enrolling):
     await enrolling.enrol("HDFC", carol="1")
     with pytest.raises(FailedPrecondition, match="carol already exists"):
-        await enrolling.administered.call("ApplyUsers", users_request([entry("carol", accounts={"ICICI": 5})]))
-    assert not (await enrolling.administered.call("ApplyUsers", users_request(USERS))).changes
+        await enrolling.administered.apply_page([entry("carol", accounts={"ICICI": 5})])
+    assert not (await enrolling.administered.apply_page(USERS)).changes
 
 
 async def test_a_bank_is_limited_in_rate_and_in_names_and_other_banks_are_not_affected(enrolling, monkeypatch):

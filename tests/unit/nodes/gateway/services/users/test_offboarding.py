@@ -78,6 +78,12 @@ async def states(desk, name="bob"):
     return [(state_of(payout), payout.amount_minor) for payout in await payouts(desk, name)]
 
 
+async def pay_by_hand(desk):
+    ids = [payout.id for payout in await payouts(desk)]
+    resolution = "PAYOUT_RESOLUTION_PAID_BY_HAND"
+    await desk.call(desk.dave, "ResolvePayouts", payout_ids=ids, resolution=resolution, reason="why")
+
+
 async def withdrawals(desk):
     return [each for each in await desk.transactions() if each.kind is Kind.WITHDRAWAL]
 
@@ -176,20 +182,19 @@ async def test_a_departure_of_3_1_is_owed_once_however_often_it_is_adopted_or_re
 
 async def test_a_leaver_of_3_1_who_has_been_paid_is_not_adopted_again(desk):
     await begin_as_in_3_1(desk, is_listed=True)
-    await desk.call(desk.dave, "ChangeUser", name="bob", paid_minor=OPENING_MINOR, **AS_DAVE)
+    await adopt_claims(desk.gateway.engine)
+    await pay_by_hand(desk)
     await adopt_claims(desk.gateway.engine)
     assert await states(desk) == [(PayoutState.PAID_BY_HAND, OPENING_MINOR)]
 
 
-async def test_money_that_is_in_a_run_is_neither_adopted_again_nor_paid_by_an_old_client(desk):
+async def test_money_that_is_in_a_run_is_not_adopted_again(desk):
     await begin_as_in_3_1(desk, is_listed=True)
     await adopt_claims(desk.gateway.engine)
     [claim] = await payouts(desk)
     await commit(desk, save_payouts([replace(claim, id="1" * 24, run_id="run", replaces=claim.id)]))
     await commit(desk, delete_payouts([claim.id]))
     await adopt_claims(desk.gateway.engine)
-    with pytest.raises(FailedPrecondition):
-        await desk.call(desk.dave, "ChangeUser", name="bob", paid_minor=OPENING_MINOR, **AS_DAVE)
     assert await states(desk) == [(PayoutState.OPEN, OPENING_MINOR)]
 
 
@@ -290,7 +295,7 @@ async def test_a_step_that_an_outage_has_declined_interrupts_the_list_and_leaves
 
 async def test_a_leaver_who_has_been_paid_since_has_still_left(desk):
     await desk.call(desk.dave, "OffboardUsers", **BOTH)
-    await desk.call(desk.dave, "ChangeUser", name="bob", paid_minor=OPENING_MINOR, **AS_DAVE)
+    await pay_by_hand(desk)
     rows = (await desk.call(desk.dave, "PreviewOffboarding", leavers=BOTH["leavers"])).rows
     assert [row.has_left for row in rows] == [True, True]
 

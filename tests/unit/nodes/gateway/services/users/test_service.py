@@ -1,7 +1,6 @@
 """The admin service: how a file is applied to the registry, what conflicts with it, and single changes."""
 
 from dataclasses import replace
-from functools import partial
 
 import pytest
 
@@ -77,17 +76,12 @@ async def test_a_changed_field_is_set_whatever_a_command_has_made_of_it(gateway)
     assert [await can_log_in(gateway, "alice", each) for each in (NEW, "edited")] == [False, True]
 
 
-async def test_a_client_that_shows_no_plan_cannot_undo_what_a_command_has_set(gateway):
-    fields = {"role": Role.AUDITOR, "password_hash": hash_cheaply(NEW), "limits": {"per_day_minor": 5}}
-    await gateway.change("alice", is_disabled=True, **fields)
-    apply = partial(gateway.apply, mode=APPLY_MODE_UNSPECIFIED)
-    assert await apply([ALICE, BOB]) == {}
-    assert await apply([replace(ALICE, limits=UserLimits(20, 5)), BOB]) == {"alice": "limits changed"}
+async def test_a_request_without_a_mode_is_refused_and_overwrites_nothing(gateway):
+    await gateway.change("alice", is_disabled=True, role=Role.AUDITOR)
+    with pytest.raises(InvalidArgument, match="APPLY_MODE_OVERWRITE"):
+        await gateway.apply([ALICE, BOB], mode=APPLY_MODE_UNSPECIFIED)
     alice = (await gateway.users())["alice"]
     assert (alice.is_disabled, alice.role) == (True, Role.AUDITOR)
-    assert (alice.limits.per_payment_minor, alice.limits.per_day_minor) == (20, 5)
-    await gateway.change("alice", is_disabled=False)
-    assert [await can_log_in(gateway, "alice", each) for each in ("alice123", NEW)] == [False, True]
 
 
 async def test_an_unchanged_file_overwrites_what_it_declares_after_a_warning_but_not_a_password(gateway):

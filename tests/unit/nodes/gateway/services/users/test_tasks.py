@@ -7,7 +7,7 @@ import pytest
 from google.protobuf.message_factory import GetMessageClass
 
 from interbank.deadlines import deadlines
-from interbank.v1 import payment_pb2
+from interbank.v1 import admin_pb2, payment_pb2
 from interbank.v1 import proposal_pb2 as pb
 from nodes.common.clock import clock
 from nodes.common.tasks import cancel_all
@@ -243,15 +243,40 @@ async def test_a_leaver_keeps_his_name_until_two_operators_record_that_he_has_be
     await desk.gateway.change("bob", display_name="Bob Roy", contact="bob@example.org")
     await approve(desk, "OffboardUser", LEAVE)
     await desk.gateway.change("bob", limits={"per_day_minor": 1})
-    paid = {"name": "bob", "paid_minor": OPENING_MINOR, "display_name": "", **AS_DAVE}
-    with pytest.raises(FailedPrecondition, match="not owed"):
-        await desk.call(desk.dave, "ChangeUser", **paid | {"paid_minor": 1})
-    proposal = await desk.propose("ChangeUser", **paid)
-    assert any("₹10.00" in detail.text for detail in proposal.details)
+    [claim] = (await desk.call(desk.dave, "ListPayouts", user="bob")).payouts
+    paid = {"payout_ids": [claim.id], "resolution": "PAYOUT_RESOLUTION_PAID_BY_HAND", "reason": "why"}
+    proposal = await desk.propose("ResolvePayouts", **paid)
     assert await owed(desk) == [("bob", "Bob Roy", "bob@example.org", OPENING_MINOR)]
     await desk.call(desk.olga, "AcceptProposal", id=proposal.id)
-    bob = (await desk.gateway.users())["bob"]
-    assert (bob.display_name, bob.contact, bob.owed_minor, await owed(desk)) == ("", "", 0, [])
+    assert await owed(desk) == []
+
+
+def with_paid_minor(request):
+    """Return the request as a client of release 3.2 encodes it with ``paid_minor=1000``."""
+    return type(request).FromString(request.SerializeToString() + bytes.fromhex("800ae807"))
+
+
+@pytest.mark.parametrize("second_approver", [False, True])
+async def test_a_change_that_records_a_payment_is_refused_whole(desk, bank, second_approver):
+    await desk.gateway.change("bob", display_name="Bob Roy")
+    await approve(desk, "OffboardUser", LEAVE)
+    await desk.require(second_approver=second_approver)
+    request = with_paid_minor(admin_pb2.ChangeUserRequest(name="bob", display_name="", actor="dave", **AS_DAVE))
+    for caller in desk.dave, OPERATOR:
+        with pytest.raises(InvalidArgument, match="ResolvePayouts"):
+            await desk.call(caller, "ChangeUser", request)
+    assert await owed(desk) == [("bob", "Bob Roy", "", OPENING_MINOR)]
+
+
+async def test_a_stored_proposal_that_records_a_payment_is_cancelled_and_changes_nothing(desk, bank):
+    await desk.gateway.change("bob", display_name="Bob Roy")
+    await approve(desk, "OffboardUser", LEAVE)
+    proposal = await desk.propose("ChangeUser", name="bob", display_name="", **AS_DAVE)
+    await desk.replace_request(proposal, with_paid_minor)
+    await desk.restart()
+    ended = (await desk.call(desk.olga, "AcceptProposal", id=proposal.id)).proposal
+    assert (ended.state, "ResolvePayouts" in ended.explanation) == (pb.PROPOSAL_STATE_CANCELLED, True)
+    assert await owed(desk) == [("bob", "Bob Roy", "", OPENING_MINOR)]
 
 
 @pytest.mark.parametrize("is_cashier", [False, True])
