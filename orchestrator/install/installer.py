@@ -62,7 +62,7 @@ class Installer:
             paths = list(map(Path, cluster.closed)) if self._request.repairs else []
         return Host(
             is_serving=_is_serving(),
-            has_old_unit=bool(self._list_old_units()),
+            has_unpackaged_unit=bool(self._list_unpackaged_units()),
             is_moved=DIRECTORY.resolve() == Path(self._job.directory).resolve(),
             is_occupied=DIRECTORY.is_symlink() or disks.is_used(DIRECTORY),
             has_certificate=has_certificate,
@@ -161,14 +161,14 @@ class Installer:
 
     def _move(self) -> None:
         self._call("back_up_checkout")
-        for unit in (units := self._list_old_units()):
+        for unit in (units := self._list_unpackaged_units()):
             _run("systemctl", "disable", "--now", unit.name)
         _run("usermod", "--shell", "/usr/sbin/nologin", USER)
         self._call("adopt")
         for unit in units:
             unit.unlink()
 
-    def _list_old_units(self) -> list[Path]:
+    def _list_unpackaged_units(self) -> list[Path]:
         """Return the unit that hides the package's, and with ``--from`` also one that has another name."""
         names = {UNIT}
         if self._request.mode is Mode.FROM:

@@ -145,7 +145,7 @@ class Host(Struct, frozen=True, kw_only=True):
 
     is_serving: bool = False
     """Whether the unit is enabled and active, and all local processes serve."""
-    has_old_unit: bool = False
+    has_unpackaged_unit: bool = False
     is_moved: bool = False
     """Whether the directory of ``--from`` is already the package's."""
     is_occupied: bool = False
@@ -181,7 +181,7 @@ def decide(request: Request, cluster: Cluster, host: Host) -> Plan:
         or (cluster.stage is Stage.RECOVERED and cluster.is_download_outdated)
     )
     finishes = mode is Mode.KEYS and (recovers or cluster.is_recovery_unfinished)
-    moves = mode is Mode.FROM and (host.has_old_unit or not host.is_moved)
+    moves = mode is Mode.FROM and (host.has_unpackaged_unit or not host.is_moved)
     # An upgrade must neither ask questions nor depend on the storage.
     sets_up = mode is Mode.NEW or (mode is Mode.PLAIN and not (request.yes and cluster.has_run))
     keeps_site = keeps_installed_site(request, cluster, host)
@@ -234,7 +234,7 @@ def _list_refusals(request: Request, cluster: Cluster, host: Host) -> Iterator[s
             yield "--from needs the directory that contains the installation's cluster.yaml"
         if host.is_occupied and not host.is_moved:
             yield f"{DIRECTORY} already exists, and is never overwritten: move it away, and repeat this command"
-    elif host.has_old_unit:
+    elif host.has_unpackaged_unit:
         yield (
             "this server has an installation that does not use the package: move it with `sudo cluster install"
             " --from DIR`, where DIR contains its cluster.yaml"

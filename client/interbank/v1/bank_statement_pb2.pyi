@@ -540,7 +540,6 @@ class BankTransfer(google.protobuf.message.Message):
     TRANSACTION_ID_FIELD_NUMBER: builtins.int
     BANK_FIELD_NUMBER: builtins.int
     IS_RECORDED_FIELD_NUMBER: builtins.int
-    IS_RETRY_FIELD_NUMBER: builtins.int
     DISPOSITION_FIELD_NUMBER: builtins.int
     PAYOUT_REFERENCE_FIELD_NUMBER: builtins.int
     IS_OPEN_FIELD_NUMBER: builtins.int
@@ -565,8 +564,6 @@ class BankTransfer(google.protobuf.message.Message):
     """The bank of the cluster whose real account has the entry."""
     is_recorded: builtins.bool
     """True if an imported statement has already contained the transfer."""
-    is_retry: builtins.bool
-    """Always false, because an import does not retry a declined deposit."""
     disposition: Global___TransferDisposition.ValueType
     """For `BANK_TRANSFER_STATE_DISMISSED`, why the credit is not deposited, if staff have said so."""
     payout_reference: builtins.str
@@ -604,7 +601,6 @@ class BankTransfer(google.protobuf.message.Message):
         transaction_id: builtins.str = ...,
         bank: builtins.str = ...,
         is_recorded: builtins.bool = ...,
-        is_retry: builtins.bool = ...,
         disposition: Global___TransferDisposition.ValueType = ...,
         payout_reference: builtins.str = ...,
         is_open: builtins.bool = ...,
@@ -615,7 +611,7 @@ class BankTransfer(google.protobuf.message.Message):
         needs_disposition: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["dismissed_at", b"dismissed_at", "entry", b"entry"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "can_credit_with_others", b"can_credit_with_others", "can_dismiss_with_others", b"can_dismiss_with_others", "credit_id", b"credit_id", "dismissed_at", b"dismissed_at", "disposition", b"disposition", "entry", b"entry", "id", b"id", "is_open", b"is_open", "is_recorded", b"is_recorded", "is_retry", b"is_retry", "name", b"name", "needs_disposition", b"needs_disposition", "payout_reference", b"payout_reference", "reason", b"reason", "state", b"state", "transaction_id", b"transaction_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "can_credit_with_others", b"can_credit_with_others", "can_dismiss_with_others", b"can_dismiss_with_others", "credit_id", b"credit_id", "dismissed_at", b"dismissed_at", "disposition", b"disposition", "entry", b"entry", "id", b"id", "is_open", b"is_open", "is_recorded", b"is_recorded", "name", b"name", "needs_disposition", b"needs_disposition", "payout_reference", b"payout_reference", "reason", b"reason", "state", b"state", "transaction_id", b"transaction_id"]) -> None: ...
 
 Global___BankTransfer: typing_extensions.TypeAlias = BankTransfer
 

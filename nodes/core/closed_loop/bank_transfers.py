@@ -116,7 +116,7 @@ class BankTransfer(Record, frozen=True):
     is_reversal: bool
     bank_reference: str
     text_digest: str
-    """Only release 3.1 wrote this field, so it marks the records whose IDs were derived from their texts."""
+    """Marks a *text-keyed* record, whose ID was derived from its text. Only release 3.1 made such records."""
     reference: str
     account: str = ""
     """The one account that has ``reference``, if there is one. Staff may credit another."""
@@ -137,7 +137,7 @@ class BankTransfer(Record, frozen=True):
     is_counted: bool = False
     """True if the entry is part of its `RealAccount`'s balance.
 
-    An entry that release 3.1 recorded, or that a step back kept, is counted once an import has contained it.
+    A text-keyed record, or one that a step back kept, is counted once an import has contained it.
     """
     credited_sequence: int = 0
     """The sequence number of the committed deposit. It is 0 while the record is open, even after the deposit."""
@@ -145,7 +145,7 @@ class BankTransfer(Record, frozen=True):
     reversal_date: str = ""
     """The booking date of the reversal that has taken this credit back, unless staff had already dismissed it."""
     credit_id: str = ""
-    """The ID of the credit that this reversal takes back. The pairs that release 3.1 made lack both fields."""
+    """The ID of the credit that this reversal takes back. Text-keyed pairs lack both fields."""
     payout_reference: str = ""
     """The ID of the payout or of the run that the entry concerns. Such an entry keeps no name and no text."""
     payout_state: int = 0
@@ -277,7 +277,7 @@ def bank_key_of(transfer: BankTransfer) -> str:
 def pair_entries(stated: Sequence[BankTransfer], recorded: Iterable[BankTransfer]) -> list[BankTransfer]:
     """Replace each of the ``stated`` entries that is known with its record. The new ones remain without IDs.
 
-    For the records of release 3.1, a missing reference equals any other.
+    For text-keyed records, a missing reference equals any other.
     """
     ranked = sorted(recorded, key=lambda it: (not it.is_counted, it.is_possible_duplicate, it.is_dismissed, it.id))
     if not ranked:
@@ -373,10 +373,10 @@ def number_entries(transfers: Sequence[BankTransfer], used_ids: Collection[str])
     return numbered
 
 
-def derive_legacy_records(
+def derive_text_keyed_records(
     entries: Iterable[StatementEntry], iban: str, bank: str, currency: str
 ) -> Iterator[BankTransfer]:
-    """Yield the records that release 3.1 made of a statement's credits, whose IDs its deposits still have."""
+    """Yield the text-keyed records of a statement's credits, whose IDs stored deposits may still have."""
     equals = Counter[object]()
     for entry in entries:
         if entry.is_booked and entry.is_credit and not entry.undoes_transfer:

@@ -38,8 +38,8 @@ class Statement(Record, frozen=True):
     bank: str
     currency: str
     parts: Sequence[Part]
-    is_legacy: bool = False
-    """True for a proposal that release 3.1 has stored. It has no balances, so its entries are not counted yet."""
+    lacks_balances: bool = False
+    """True for a stored proposal that has only entries, which are then not counted yet."""
 
     @property
     def entries(self) -> list[StatementEntry]:

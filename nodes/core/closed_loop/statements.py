@@ -11,7 +11,7 @@ amount and member's reference, and is otherwise *new*. Each part of an upload ge
     has no new entry and no new day                                   old
     lacks a balance that the next row needs                           refused: NO_BALANCE
     has new entries that do not lead to its closing balance           refused: DOES_NOT_CONTINUE
-    would start the account after release 3.1's last day              refused: DOES_NOT_CONTINUE
+    would start the account after the last text-keyed record          refused: DOES_NOT_CONTINUE
     follows days that were skipped for certain                        refused: SKIPS_DAYS
     is anything else                                                  imported
 
@@ -21,7 +21,7 @@ nobody, and lists its new credits for staff.
 A new credit is a *possible duplicate*, which staff must resolve singly, if no balance could show a first payment:
 
 - It precedes the first import, which starts the account. It is recorded, but is not counted.
-- It is dated on a day that release 3.1 has recorded.
+- It is dated no later than the last text-keyed record (see `BankTransfer.text_digest`).
 - It equals a recorded credit whose date the upload does not confirm (`nodes.core.closed_loop.equal_credits`).
 """
 
@@ -68,8 +68,8 @@ class Recorded(NamedTuple):
     account: RealAccount | None = None
     transfers: Collection[BankTransfer] = ()
     corrections: Collection[Correction] = ()
-    last_legacy_date: str = ""
-    """The last booking date that release 3.1 has recorded."""
+    last_text_keyed_date: str = ""
+    """The last booking date of a text-keyed record."""
 
 
 class Plan(NamedTuple):
@@ -189,11 +189,11 @@ class _Books:
         entries, replaced, payout_ids = regroup(stated, records)
         self.payouts_of_sums |= payout_ids
         entries = pair_entries(entries, records)
-        start = self.account.first_date if self.account and not self.statement.is_legacy else ""
+        start = self.account.first_date if self.account and not self.statement.lacks_balances else ""
         has_money = part.closing_minor is not None or not all(transfer.is_foreign for transfer in stated)
         if correction_id in self.corrections.by_id:
             self.has_repeat = True
-        elif self.statement.is_legacy or not has_money:
+        elif self.statement.lacks_balances or not has_money:
             entries = self._record(part, entries, start, is_counted=False)
         else:
             entries = self._import(part, entries, correction_id)
@@ -278,14 +278,14 @@ class _Books:
         fault = None
         if part.closing_minor is None or (part.opening_minor is None and not self.account):
             fault = RefusalCode.NO_BALANCE
-        elif gap_minor or difference_minor or self._skips_legacy(part):
+        elif gap_minor or difference_minor or self._leaves_gap_before_start(part):
             fault = RefusalCode.DOES_NOT_CONTINUE
         elif skipped and skipped.is_certain:
             fault = RefusalCode.SKIPS_DAYS
         return _Verdict(start, fault, difference_minor)
 
-    def _skips_legacy(self, part: Part) -> bool:
-        return not self.account and "" < self.recorded.last_legacy_date < part.days[0]
+    def _leaves_gap_before_start(self, part: Part) -> bool:
+        return not self.account and "" < self.recorded.last_text_keyed_date < part.days[0]
 
     def _account_for(self, part: Part) -> RealAccount:
         """Return the account, or else the one that ``part`` would start."""
@@ -322,7 +322,7 @@ class _Books:
         is_counted: bool,
     ) -> list[BankTransfer]:
         """Return the entries' new records. One before ``start`` remains without an ID, unless staff need it."""
-        doubtful_through = self.recorded.last_legacy_date
+        doubtful_through = self.recorded.last_text_keyed_date
         if self.account and not is_counted:
             doubtful_through = max(doubtful_through, self.account.imported_through)
         kept = dict[int, BankTransfer]()
@@ -384,12 +384,12 @@ class _Books:
         self, part: Part, entries: list[BankTransfer], verdict: _Verdict, skipped: SkippedDays | None
     ) -> Refusal:
         assert verdict.fault is not None
-        currency, legacy_date = self.statement.currency, self.recorded.last_legacy_date
+        currency, text_keyed_date = self.statement.currency, self.recorded.last_text_keyed_date
         advice = "Nothing has been imported yet. Download the statement again, with its balances"
-        if self._skips_legacy(part):
+        if self._leaves_gap_before_start(part):
             advice = (
-                f"Release 3.1 has imported through {legacy_date}, and the days after it would be left out."
-                f" Download a statement that starts on {legacy_date} and ends today"
+                f"The last imported day is {text_keyed_date}, and the days after it would be left out."
+                f" Download a statement that starts on {text_keyed_date} and ends today"
             )
         elif self.account:
             advice = advise_download(part, self.account, currency, is_stored=self.account == self.recorded.account)

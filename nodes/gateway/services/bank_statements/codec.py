@@ -54,7 +54,7 @@ def parse_statement(message: pb.BankStatement, settings: RegistryChange | None, 
     )
     entries = [_parse_entry(entry, f"statement.entries[{index}]") for index, entry in enumerate(message.entries)]
     if is_stored and not message.parts:
-        return Statement(iban, banks[0], settings.currency, [Part("The statement", entries)], is_legacy=True)
+        return Statement(iban, banks[0], settings.currency, [Part("The statement", entries)], lacks_balances=True)
     check_field("statement.parts", bool(message.parts), "must not be empty")
     check_field("statement.parts", len(message.parts) <= _PARTS_MAX, f"must be at most {_PARTS_MAX}")
     is_complete = sum(part.entry_count for part in message.parts) == len(entries)

@@ -24,7 +24,7 @@ from nodes.core.closed_loop.bank_transfers import (
     Disposition,
     State,
     StatementEntry,
-    derive_legacy_records,
+    derive_text_keyed_records,
     doubt_equals,
     find_reversed,
     may_be_phantom,
@@ -214,16 +214,18 @@ async def _read_recorded(engine: PaymentEngine, statement: Statement) -> tuple[R
     async def read(state: ReadState) -> tuple[Recorded, bool]:
         tables = state.store.tables
         account, corrections = await tables.real_accounts.load(iban), await tables.real_accounts.corrections(iban)
-        recorded = Recorded(account, (), corrections, await tables.bank_transfers.last_legacy_date(iban))
+        recorded = Recorded(account, (), corrections, await tables.bank_transfers.last_text_keyed_date(iban))
         return recorded, bool(await tables.truncations())
 
     recorded, may_lack_records = await engine.read(read)
     if first := min(filter(None, (part.days[0] for part in statement.parts)), default=""):
         has_reversals = any(entry.undoes_transfer for entry in statement.entries)
         stored = await read_entries(engine, iban, add_days(first, -_REVERSAL_DAYS) if has_reversals else first)
-    lost = await _find_lost_legacy(engine, statement, stored.keys()) if may_lack_records else []
-    last_legacy_date = max([recorded.last_legacy_date, *(transfer.booking_date for transfer in lost)])
-    return recorded._replace(transfers=[*stored.values(), *lost], last_legacy_date=last_legacy_date), stored
+    lost = await _find_lost_text_keyed(engine, statement, stored.keys()) if may_lack_records else []
+    last_text_keyed_date = max([recorded.last_text_keyed_date, *(transfer.booking_date for transfer in lost)])
+    return recorded._replace(
+        transfers=[*stored.values(), *lost], last_text_keyed_date=last_text_keyed_date
+    ), stored
 
 
 async def _read_earlier(
@@ -240,14 +242,16 @@ async def _read_earlier(
     return [transfer for transfer in found if transfer.iban == iban and transfer.id not in known_ids]
 
 
-async def _find_lost_legacy(
+async def _find_lost_text_keyed(
     engine: PaymentEngine, statement: Statement, ids: Collection[str]
 ) -> list[BankTransfer]:
-    """Return the credits that release 3.1 has deposited, and whose records a recovery has lost."""
+    """Return the credits that have been deposited, and whose text-keyed records a recovery has lost."""
 
     def derive() -> list[BankTransfer]:
         owner = statement.iban, statement.bank, statement.currency
-        records = (record for part in statement.parts for record in derive_legacy_records(part.entries, *owner))
+        records = (
+            record for part in statement.parts for record in derive_text_keyed_records(part.entries, *owner)
+        )
         return [*{record.id: record for record in records if record.id not in ids}.values()]
 
     candidates = await asyncio.get_running_loop().run_in_executor(_COMPARER, derive)
@@ -356,7 +360,7 @@ async def match_import(
         raise FailedPrecondition(refusal.message)
     for index, (item, entry) in enumerate(zip(assessment.items, request.statement.entries, strict=True)):
         is_early = item.state is State.POSSIBLE_DUPLICATE and item.transfer and not item.transfer.is_counted
-        if entry.account and is_early and not assessment.statement.is_legacy:
+        if entry.account and is_early and not assessment.statement.lacks_balances:
             raise FailedPrecondition(
                 "another import has started the account after these entries: preview them again"
             )

@@ -135,7 +135,7 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             self._audit.record(current_caller(), "import_statement", iban=iban, actor=request.actor, **about)
             accounts = [account] if account and account != found.before else []
             if accounts and not found.before:
-                await self._complete_legacy(iban)
+                await self._add_credited_sequences(iban)
             items = await self._record(found.items, found.others, accounts, found.plan.corrections, found.marks)
             try:
                 await self._deposit(
@@ -270,8 +270,8 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             message = f"the bank was unavailable for {left} of {len(rows)} transfers: repeat the request"
             raise Unavailable(message, retry_after_s=RETRY_AFTER_S)
 
-    async def _complete_legacy(self, iban: str) -> None:
-        """Add their deposits' sequence numbers to the records that release 3.1 has closed."""
+    async def _add_credited_sequences(self, iban: str) -> None:
+        """Add their deposits' sequence numbers to the closed text-keyed records, which lack them."""
         records = (await read_entries(self._engine, iban, "")).values()
         closed = [it for it in records if not (it.is_open or it.credited_sequence)]
         for page in pages(closed):

@@ -143,8 +143,8 @@ async def _find_first_use(cut: Cut, state: ReadState) -> date | None:
     if not (change and first):
         return None
     day = local_day(max(change.at_us, first[0].decided_at_us), cut.time_zone)
-    legacy_date = await state.store.tables.bank_transfers.last_legacy_date(cut.iban)
-    return max(day, date.fromisoformat(legacy_date)) if legacy_date else day
+    text_keyed_date = await state.store.tables.bank_transfers.last_text_keyed_date(cut.iban)
+    return max(day, date.fromisoformat(text_keyed_date)) if text_keyed_date else day
 
 
 def _describe_shortfall(bank: str, sections: Sections) -> str:

@@ -4,7 +4,7 @@ import pytest
 from msgspec import ValidationError
 from msgspec.structs import replace
 
-from nodes.core.closed_loop.bank_transfers import Disposition, StatementEntry, derive_legacy_records
+from nodes.core.closed_loop.bank_transfers import Disposition, StatementEntry, derive_text_keyed_records
 from nodes.core.closed_loop.payouts import DestinationSource, Payout, PayoutDestination, PayoutRun, PayoutState
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.users.display_names import DisplayName
@@ -29,19 +29,21 @@ def test_a_log_cannot_name_its_own_tables_or_columns(change):
 async def test_a_real_account_is_stored_and_is_read_for_a_backup(kind, request, tmp_path):
     postgres = request.getfixturevalue("postgres") if kind == "postgres" else None
     database = database_at(postgres.create_database("gateway") if postgres else tmp_path / "gateway.db")
-    [legacy] = derive_legacy_records([StatementEntry("2027-01-05", 20, "EUR")], "DE1", "UNI", "EUR")
-    new = replace(legacy, id="z", booking_date="2027-01-06", text_digest="", is_counted=True)
+    [text_keyed] = derive_text_keyed_records([StatementEntry("2027-01-05", 20, "EUR")], "DE1", "UNI", "EUR")
+    new = replace(text_keyed, id="z", booking_date="2027-01-06", text_digest="", is_counted=True)
     new = replace(new, credited_sequence=2**40, disposition=Disposition.SENT_BACK, reversal_date="2027-01-07")
     account = RealAccount("DE1", "UNI", "2027-01-06", -5, "2027-01-06", 8)
     correction = Correction("1", "DE1", "2027-01-06", -7, "why", "dave")
     async with await database.open_gateway() as store:
-        await store.commit(save_bank_transfers([legacy, new], [replace(account, balance_minor=0)], [correction]))
+        await store.commit(
+            save_bank_transfers([text_keyed, new], [replace(account, balance_minor=0)], [correction])
+        )
         await store.commit(save_bank_transfers((), [account]))
-        assert await store.tables.bank_transfers.last_legacy_date("DE1") == "2027-01-05"
+        assert await store.tables.bank_transfers.last_text_keyed_date("DE1") == "2027-01-05"
         assert await store.tables.real_accounts.load("DE1") == account
         assert await store.tables.real_accounts.corrections("DE1") == [correction]
     with database.read_gateway() as records:
-        assert {*records.side_tables["bank_transfer"]} == {legacy, new}
+        assert {*records.side_tables["bank_transfer"]} == {text_keyed, new}
 
 
 @pytest.mark.slow

@@ -66,7 +66,7 @@ def test_a_repetition_takes_only_the_remaining_steps():
         (Host(taken={5080: "port 5080"}), "port 5080"),
         (Host(unmounted=[LOG]), LOG),
         (Host(nginx_error="nginx.conf:3"), "nginx.conf:3"),
-        (Host(has_old_unit=True), "--from"),
+        (Host(has_unpackaged_unit=True), "--from"),
     ],
 )
 def test_bad_input_stops_the_command_before_its_first_step(mode, host, culprit):
@@ -174,7 +174,7 @@ def test_a_cluster_in_service_starts_even_if_it_cannot_be_published():
 
 
 def test_a_move_is_repeated_until_the_old_unit_is_gone_and_never_replaces_a_cluster():
-    assert steps(Mode.FROM, LIVE, replace(READY, has_old_unit=True)) == "MOVE START"
+    assert steps(Mode.FROM, LIVE, replace(READY, has_unpackaged_unit=True)) == "MOVE START"
     with pytest.raises(CommandError):
         steps(Mode.FROM, LIVE, replace(READY, is_moved=False))
 

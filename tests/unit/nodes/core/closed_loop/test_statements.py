@@ -11,7 +11,7 @@ from nodes.core.closed_loop.bank_transfers import (
     Disposition,
     State,
     StatementEntry,
-    derive_legacy_records,
+    derive_text_keyed_records,
     find_reversed,
     number_entries,
     transfer_of,
@@ -39,13 +39,13 @@ def part(opening_minor, *entries, **fields):
 
 
 class Account:
-    def __init__(self, *legacy):
+    def __init__(self, *text_keyed):
         self.account, self.corrections = None, {}
-        self.rows = {row.id: row for row in derive_legacy_records(legacy, *OWNER)}
-        self.last_legacy_date = max((it.booking_date for it in legacy), default="")
+        self.rows = {row.id: row for row in derive_text_keyed_records(text_keyed, *OWNER)}
+        self.last_text_keyed_date = max((it.booking_date for it in text_keyed), default="")
 
     def plan(self, *parts, difference_minor=None):
-        recorded = Recorded(self.account, self.rows.values(), self.corrections.values(), self.last_legacy_date)
+        recorded = Recorded(self.account, self.rows.values(), self.corrections.values(), self.last_text_keyed_date)
         order = None if difference_minor is None else CorrectionOrder(difference_minor, "why")
         return plan_import(Statement(*OWNER, parts), recorded, TODAY, order)
 
@@ -556,8 +556,8 @@ def records(*entries):
 
 def test_the_id_of_a_transfer_never_changes():
     assert records(A)[0].row_id == "transfer 2c703cfd127377edc4ca8dee43f2c849"
-    [legacy] = derive_legacy_records([entry("", text="Straße 1", bank_reference="Ab 1")], *OWNER)
-    assert legacy.row_id == "transfer dc3d1f227e9559ce2a3fc41f4fc950f4"
+    [text_keyed] = derive_text_keyed_records([entry("", text="Straße 1", bank_reference="Ab 1")], *OWNER)
+    assert text_keyed.row_id == "transfer dc3d1f227e9559ce2a3fc41f4fc950f4"
 
 
 def test_equal_entries_keep_their_ids_in_an_export_with_another_order_and_other_words():

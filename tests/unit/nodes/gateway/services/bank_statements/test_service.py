@@ -12,7 +12,7 @@ from interbank.v1 import proposal_pb2
 from interbank.v1.payment_pb2 import TRANSACTION_KIND_DEPOSIT, TRANSACTION_KIND_FREEZE, TRANSACTION_KIND_UNFREEZE
 from nodes.bank_statements.transfers import fingerprint, group_transfers
 from nodes.common.tasks import cancel_all
-from nodes.core.closed_loop.bank_transfers import Disposition, State, StatementEntry, derive_legacy_records
+from nodes.core.closed_loop.bank_transfers import Disposition, State, StatementEntry, derive_text_keyed_records
 from nodes.core.closed_loop.statement_refusals import RefusalCode
 from nodes.core.closed_loop.top_up import find_references, reference_of
 from nodes.core.models import Reason, VoteKind
@@ -538,11 +538,11 @@ async def test_a_daily_import_reads_no_earlier_day(office):
 # -- after an upgrade from release 3.1 --------------------------------------------
 
 
-async def import_as_legacy(office, *entries, credited, is_lost=False):
+async def import_as_text_keyed(office, *entries, credited, is_lost=False):
     """Record the entries as release 3.1 did, and deposit the first few to Alice."""
     parsed = [StatementEntry(**entry, reference=find_references(entry["text"]).pop()) for entry in entries]
     accounts = {reference_of(account): account for account in ("alice@HDFC", "bob@HDFC")}
-    rows = derive_legacy_records(parsed, IBAN, "HDFC", "INR")
+    rows = derive_text_keyed_records(parsed, IBAN, "HDFC", "INR")
     rows = [replace(row, account=accounts[row.reference]) for row in rows]
     set_caller(OPERATOR)
     await office.service._deposit([(row, "alice@HDFC") for row in rows[:credited]], "dave")
@@ -555,7 +555,7 @@ async def import_as_legacy(office, *entries, credited, is_lost=False):
 
 
 async def test_the_statements_of_an_earlier_release_credit_nothing_twice(office):
-    await import_as_legacy(office, transfer(day=3), ALICE, credited=2)
+    await import_as_text_keyed(office, transfer(day=3), ALICE, credited=2)
     statement = statement_of(ALICE | {"text": "reworded"}, BOB, transfer("bob", 5, 6), opening_minor=20)
     for each in statement, statement_of(transfer(day=3)), statement:
         await office.call("ImportStatement", await office.request_for(each))
@@ -565,7 +565,7 @@ async def test_the_statements_of_an_earlier_release_credit_nothing_twice(office)
 
 
 async def test_a_deposit_of_an_earlier_release_is_not_repeated_after_a_recovery_has_lost_its_record(office):
-    await import_as_legacy(office, ALICE, credited=1, is_lost=True)
+    await import_as_text_keyed(office, ALICE, credited=1, is_lost=True)
     assert await office.upload(ALICE, transfer("bob", 5, 6)) == [State.CREDITED] * 2
     assert (office.bank.gains(), await office.account()) == ([20, 5], ("2027-01-06", 25))
 
@@ -573,7 +573,7 @@ async def test_a_deposit_of_an_earlier_release_is_not_repeated_after_a_recovery_
 @pytest.mark.parametrize("is_begun", [False, True])
 async def test_a_proposal_of_an_earlier_release_can_be_finished(office, is_begun):
     if is_begun:
-        await import_as_legacy(office, ALICE, BOB, credited=1)
+        await import_as_text_keyed(office, ALICE, BOB, credited=1)
     entries = [ALICE | {"account": "alice@HDFC"}, BOB | {"account": "bob@HDFC"}]
     request = pb.ImportStatementRequest(statement={"iban": IBAN, "entries": entries}, actor="dave")
     assert len(await IMPORT_STATEMENT.list_steps(request, office.gateway.engine, 0)) == 2
