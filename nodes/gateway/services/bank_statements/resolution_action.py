@@ -29,45 +29,62 @@ from nodes.presentation.declines import explain_decline
 from nodes.rpc.errors import FailedPrecondition
 
 
-async def _admit_one(request: pb.ResolveTransferRequest, scope: Scope) -> None:
+async def _propose_one(request: pb.ResolveTransferRequest, scope: Scope) -> Description:
     refuse_unexplained(await read_choices(scope.engine, request))
+    return await _describe_one(request, scope.engine)
 
 
 async def _describe_one(request: pb.ResolveTransferRequest, engine: PaymentEngine) -> Description:
+    choice = await _check_one(request, engine)
+    details = [
+        *_describe_entry(choice),
+        *_describe_effect(choice),
+        *warn(warn_of_transfer(choice.item.state, choice.transfer.is_credit)),
+        ("Reason", parse_reason(request.reason)),
+    ]
+    return Description(_name_decision(choice), details)
+
+
+async def _check_one(request: pb.ResolveTransferRequest, engine: PaymentEngine) -> Choice:
     [choice] = await check_resolution(engine, request)
-    item, transfer = choice.item, choice.transfer
     if choice.is_done:
         raise FailedPrecondition("this transfer has already been resolved in this way")
-    is_honest = not request.despite_reversal or item.state is State.REVERSED
+    is_honest = not request.despite_reversal or choice.item.state is State.REVERSED
     check_field("despite_reversal", is_honest, "must be false, because no reversal has taken the transfer back")
-    amount = format_money(transfer.amount_minor, transfer.currency)
+    return choice
+
+
+def _name_decision(choice: Choice) -> str:
+    transfer = choice.transfer
+    noun = "reversal" if transfer.is_reversal else "bank transfer"
+    subject = f"a {noun} of {format_money(transfer.amount_minor, transfer.currency)} from {transfer.booking_date}"
+    if choice.item.state is State.DISMISSED:
+        return f"Change why {subject} was dismissed"
+    return f"Credit {choice.account} with {subject}" if choice.account else f"Dismiss {subject}"
+
+
+def _describe_entry(choice: Choice) -> list[Detail]:
+    item, transfer = choice.item, choice.transfer
     details = [
         ("Bank account", f"{transfer.iban} ({transfer.bank})"),
         ("Booking date", transfer.booking_date),
-        ("Amount", amount),
+        ("Amount", format_money(transfer.amount_minor, transfer.currency)),
         ("Bank's reference", transfer.bank_reference or "None"),
         ("Unmatched because", explain(item)),
         ("Reference names", transfer.account or "No account"),
     ]
     if item.recalled_account:
         details.append(("Its credit went to", item.recalled_account))
-    noun = "reversal" if transfer.is_reversal else "bank transfer"
-    subject = f"a {noun} of {amount} from {transfer.booking_date}"
+    return details
+
+
+def _describe_effect(choice: Choice) -> list[Detail]:
     if choice.account:
-        title = f"Credit {choice.account} with {subject}"
-        details += [
-            ("Account", choice.account),
-            ("Effect", "The account's owner can spend the money immediately."),
-        ]
-    else:
-        title = f"Dismiss {subject}"
-        details.append(("Effect", "No money moves, and the entry can never be credited. This cannot be undone."))
+        return [("Account", choice.account), ("Effect", "The account's owner can spend the money immediately.")]
+    details = [("Effect", "No money moves, and the entry can never be credited. This cannot be undone.")]
     if choice.disposition:
         details.append(("This credit is", DISPOSITIONS[choice.disposition]))
-    if item.state is State.DISMISSED:
-        title = f"Change why {subject} was dismissed"
-    details += warn(warn_of_transfer(item.state, transfer.is_credit))
-    return Description(title, [*details, ("Reason", parse_reason(request.reason))])
+    return details
 
 
 async def _describe_several(request: pb.ResolveTransfersRequest, engine: PaymentEngine) -> Description:
@@ -163,9 +180,8 @@ def _judge_one(response: pb.ResolveTransferResponse) -> Outcome:
 RESOLVE_TRANSFER = Action(
     pb.ResolveTransferRequest,
     subject=lambda request: f"the bank transfer {request.id}",
-    describe=lambda request, scope: _describe_one(request, scope.engine),
+    describe=_propose_one,
     restate=_describe_one,
-    admit=_admit_one,
     effect=lambda request: split_account(request.account),
     premises=_read_premises,
     judge=_judge_one,
