@@ -236,6 +236,7 @@ class InterbankProvider(BasicProvider):
         body = {} if amount is None else {"amount_minor": self._to_minor(amount)}
         prefix = f"{payment.token}/{operation}/{body.get('amount_minor', 'all')}"
         sequence, _created = KeySequence.objects.using(_database_of(payment)).get_or_create(prefix=prefix)
+        path: tuple[str, ...]
         if operation == "refund":
             path, body = ("refunds",), {**body, "request_id": payment.token}
         else:

@@ -54,7 +54,7 @@ def check(event: Event, values: Mapping[str, str | None]) -> dict:
 
     ``values`` must contain each of the `FIELDS`. Raises `SettingsError` if a setting is wrong.
     """
-    client = Client(values["url"], values["api_key"], values["ca_pem"], timeout_s=5, attempts=1)
+    client = Client(values["url"] or "", values["api_key"] or "", values["ca_pem"], timeout_s=5, attempts=1)
     try:
         return client.check(
             scopes=SCOPES,
@@ -80,7 +80,7 @@ def connect(event: Event, values: Mapping[str, str | None], before_move: Callabl
     `SettingsError` to prevent the change.
     """
     merchant = check(event, values)["user"]
-    client, saved = Client(values["url"], values["api_key"], values["ca_pem"]), settings_of(event)
+    client, saved = Client(values["url"] or "", values["api_key"] or "", values["ca_pem"]), settings_of(event)
     connection = hashlib.sha256(f"{client.url} {merchant}".encode()).hexdigest()[:16]
     place = {"organizer_id": event.organizer_id, "connection": connection}
     url = settings.SITE_URL + mainreverse("plugins:pretix_interbank:webhook", place)

@@ -167,8 +167,9 @@ class Interbank(BasePaymentProvider):
                 close(other)
         with locked(payment):
             is_due = payment.state in OPEN_STATES and payment.order.pending_sum >= payment.amount
+            key = request_key(payment) or new_key()
             if is_due:
-                update_info(payment, key=request_key(payment) or new_key(), asked_at=now().isoformat())
+                update_info(payment, key=key, asked_at=now().isoformat())
         if not is_due:
             close(payment)
             return None
@@ -184,7 +185,7 @@ class Interbank(BasePaymentProvider):
             "return_url": eventreverse_absolute(self.event, "plugins:pretix_interbank:return", place),
         }
         client = connection.client_for(self.event)
-        created = client.post("payment_requests", body=body, idempotency_key=request_key(payment))
+        created = client.post("payment_requests", body=body, idempotency_key=key)
         if created["status"] == "open":
             return created["url"]
         synchronize(payment)

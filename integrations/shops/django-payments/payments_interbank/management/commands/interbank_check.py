@@ -11,7 +11,7 @@ class Command(BaseCommand):
     """Runs the provider's system checks, including the one that uses the network."""
 
     help = "Check the shop's settings against the payment gateway, and print the webhook URL of each variant."
-    requires_system_checks = []
+    requires_system_checks = ()
 
     def handle(self, **_options):
         """Raise `CommandError` unless every variant can take payments."""
