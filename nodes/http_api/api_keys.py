@@ -127,8 +127,7 @@ async def create_api_key(caller: CurrentCaller, body: ApiKeyRequest) -> ApiKeyWi
     expires_in = timedelta(seconds=body.expires_in) if body.expires_in else None
     limit_minor = int(body.daily_limit_minor or 0)
     message = api_keys.creation_request(body.password, body.name, body.scopes, limit_minor, expires_in)
-    with caller.connect() as gateway:
-        new = await gateway.api_keys.CreateApiKey(message, metadata=caller.metadata, timeout=deadlines.login_s)
+    new = await caller.call(message, deadlines.login_s)
     return ApiKeyWithSecret(**dict(_to_resource(new.api_key)), secret=new.secret)
 
 
@@ -146,8 +145,7 @@ async def list_api_keys(caller: CurrentCaller) -> ApiKeyList:
     This operation requires a session. You cannot call it with an API key.
     """
     message = pb.ListApiKeysRequest()
-    with caller.connect() as gateway:
-        found = await gateway.api_keys.ListApiKeys(message, metadata=caller.metadata, timeout=deadlines.call_s)
+    found = await caller.call(message)
     return ApiKeyList.whole(map(_to_resource, found.api_keys))
 
 
@@ -164,10 +162,7 @@ async def get_current_api_key(caller: CurrentCaller) -> CurrentApiKey:
     tries to pay.
     """
     message = pb.GetCurrentApiKeyRequest()
-    with caller.connect() as gateway:
-        found = await gateway.api_keys.GetCurrentApiKey(
-            message, metadata=caller.metadata, timeout=deadlines.call_s
-        )
+    found = await caller.call(message)
     merchant = Merchant.model_validate(found.merchant) if found.HasField("merchant") else None
     key = dict(_to_resource(found.api_key))
     return CurrentApiKey(**key, user=found.user, accounts=[*found.accounts], merchant=merchant)
@@ -188,8 +183,7 @@ async def revoke_api_key(caller: CurrentCaller, key_id: _KeyId) -> ApiKey:
     This operation requires a session. You cannot call it with an API key.
     """
     message = pb.RevokeApiKeyRequest(id=key_id)
-    with caller.connect() as gateway:
-        revoked = await gateway.api_keys.RevokeApiKey(message, metadata=caller.metadata, timeout=deadlines.call_s)
+    revoked = await caller.call(message)
     return _to_resource(revoked.api_key)
 
 

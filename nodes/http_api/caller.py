@@ -1,18 +1,19 @@
 """The caller of the current HTTP request, on whose behalf the API calls the gateway."""
 
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterable, Awaitable, Callable
+from contextlib import AbstractContextManager
 from functools import lru_cache
 from typing import Annotated
 
 from fastapi import Depends, Request
 
 from interbank.api_key_format import API_KEY_PREFIX
-from interbank.deadlines import deadlines
 from interbank.v1 import access_pb2, api_key_pb2
-from nodes.http_server.gateway import Gateway
+from nodes.http_server.gateway import Gateway, Metadata
 from nodes.http_server.problems import Problem
 from nodes.http_server.request_notes import request_notes
+from nodes.rpc.calls import Response, StreamRequest, UnaryRequest
 from nodes.rpc.context import FORWARDED_FOR_KEY, select_traceparent
 from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, encode_forwarded_certificate
 
@@ -23,15 +24,14 @@ _NO_CREDENTIALS = "send 'Authorization: Bearer KEY' with an API key; a login or 
 class Caller:
     """The credentials of an HTTP request, in the form in which the gateway expects them.
 
-    Pass ``metadata`` with every call to the gateway. Without it, the gateway would authenticate this node instead
-    of the caller. For the same reason, the constructor raises `Problem` if the request has neither a client
+    Call the gateway through this object. A call without its ``metadata`` would authenticate this node instead of
+    the caller. For the same reason, the constructor raises `Problem` if the request has neither a client
     certificate nor an API key.
     """
 
     def __init__(self, request: Request) -> None:
-        gateway: Gateway = request.app.state.gateway
-        self.connect = gateway.connect
-        self.metadata: tuple[tuple[str, str], ...] = (
+        self.gateway: Gateway = request.app.state.gateway
+        self.metadata: Metadata = (
             (FORWARDED_FOR_KEY, request.client.host if request.client else ""),
             *select_traceparent(request.headers.items()),
             *request_notes().metadata,
@@ -49,6 +49,16 @@ class Caller:
         elif not (has_token and token.startswith(API_KEY_PREFIX)):
             raise Problem(401, "unauthenticated", _NO_CREDENTIALS, headers={"WWW-Authenticate": "Bearer"})
 
+    async def call(self, request: UnaryRequest[Response], timeout_s: float | None = None) -> Response:
+        """Make a call like `Gateway.call`, as this caller."""
+        return await self.gateway.call(request, timeout_s, metadata=self.metadata)
+
+    def stream(
+        self, request: StreamRequest[Response], timeout_s: float | None = None
+    ) -> AbstractContextManager[AsyncIterable[Response]]:
+        """Open a stream like `Gateway.stream`, as this caller."""
+        return self.gateway.stream(request, timeout_s, metadata=self.metadata)
+
 
 async def _current_caller(request: Request) -> Caller:
     return Caller(request)
@@ -65,11 +75,8 @@ def customer_with(scope: access_pb2.Scope.ValueType) -> Callable[[Caller], Await
     """
 
     async def confirm(caller: CurrentCaller) -> str:
-        with caller.connect() as gateway:
-            request = api_key_pb2.CheckScopeRequest(scope=scope)
-            response = await gateway.api_keys.CheckScope(
-                request, metadata=caller.metadata, timeout=deadlines.call_s
-            )
+        request = api_key_pb2.CheckScopeRequest(scope=scope)
+        response = await caller.call(request)
         return response.user
 
     return confirm

@@ -46,10 +46,7 @@ async def create_payment_request(
     fields["is_manual_capture"] = fields.pop("capture") == "manual"
     fields["expires_in"] = Duration(seconds=body.expires_in)
     fields["mandate"] = _terms_to_proto(body.mandate) if body.mandate else None
-    with caller.connect() as gateway:
-        created = await gateway.checkout.CreatePaymentRequest(
-            pb.CreatePaymentRequestRequest(**fields), metadata=caller.metadata, timeout=deadlines.attempt_s
-        )
+    created = await caller.call(pb.CreatePaymentRequestRequest(**fields), deadlines.attempt_s)
     result = schemas.PaymentRequestResult.from_proto(created.payment_request)
     if created.replayed:
         response.headers[REPLAYED_HEADER], result.replayed = "true", True
@@ -75,10 +72,7 @@ async def list_payment_requests(
         status=pb.PaymentRequestStatus.Value(f"PAYMENT_REQUEST_STATUS_{query.status or 'unspecified'}".upper()),
         end_to_end_id=query.end_to_end_id or "",
     )
-    with caller.connect() as gateway:
-        page = await gateway.checkout.ListPaymentRequests(
-            message, metadata=caller.metadata, timeout=deadlines.call_s
-        )
+    page = await caller.call(message)
     data, cursor = [*map(schemas.PaymentRequestResource.from_proto, page.payment_requests)], page.next_page_token
     return schemas.PaymentRequestList(data=data, has_more=bool(cursor), next_cursor=cursor)
 
@@ -96,10 +90,8 @@ async def get_payment_request(
     An API key needs the `read` or `requests` scope.
     """
     message = pb.GetPaymentRequestRequest(request_id=to_id(key, "id"), user=query.user)
-    with errors_naming(key), caller.connect() as gateway:
-        found = await gateway.checkout.GetPaymentRequest(
-            message, metadata=caller.metadata, timeout=deadlines.call_s
-        )
+    with errors_naming(key):
+        found = await caller.call(message)
     return schemas.PaymentRequestResource.from_proto(found.payment_request)
 
 
@@ -113,10 +105,8 @@ async def cancel_payment_request(caller: CurrentCaller, key: IdOrKey) -> schemas
     An API key needs the `requests` scope.
     """
     message = pb.CancelPaymentRequestRequest(request_id=to_id(key, "id"))
-    with errors_naming(key), caller.connect() as gateway:
-        result = await gateway.checkout.CancelPaymentRequest(
-            message, metadata=caller.metadata, timeout=deadlines.attempt_s
-        )
+    with errors_naming(key):
+        result = await caller.call(message, deadlines.attempt_s)
     ended = schemas.PaymentRequestResource.from_proto(result.payment_request)
     if ended.status == "paid":  # A caller who checks only for a 2xx must not take it for unpaid.
         detail = "this request is paid, and cannot be cancelled; refund or void its payment, or revoke its mandate"
@@ -138,7 +128,7 @@ async def capture_payment_request(
     """
     message = payment_pb2.CaptureRequest(**order_fields(request, body), request_id=to_id(key, "id"))
     with errors_naming(key):
-        return await submit(request, lambda gateway: gateway.payments.Capture, message)
+        return await submit(request, message)
 
 
 @router.post("/payment_requests/{id:path}/void", tags=["Payment requests"], **IDEMPOTENT)
@@ -155,7 +145,7 @@ async def void_payment_request(
     """
     message = payment_pb2.VoidRequest(**order_fields(request, body), request_id=to_id(key, "id"))
     with errors_naming(key):
-        return await submit(request, lambda gateway: gateway.payments.Void, message)
+        return await submit(request, message)
 
 
 @router.post(
@@ -172,8 +162,7 @@ async def look_up_checkout(caller: CurrentCaller, body: schemas.CheckoutRequest)
     This operation requires the payer's session. You cannot call it with an API key.
     """
     message = pb.GetOwnCheckoutRequest(link=body.url)
-    with caller.connect() as gateway:
-        view = await gateway.checkout.GetOwnCheckout(message, metadata=caller.metadata, timeout=deadlines.call_s)
+    view = await caller.call(message)
     return schemas.Checkout.from_proto(view)
 
 
@@ -189,7 +178,7 @@ async def approve_checkout(request: Request, body: schemas.ApprovalRequest) -> R
     fields = order_fields(request, body)
     fields["known_periods"] = map(_period_to_proto, body.known_periods)
     message = pb.ApproveRequest(link=fields.pop("url"), **fields)
-    return await submit(request, lambda gateway: gateway.checkout.Approve, message)
+    return await submit(request, message)
 
 
 @router.get("/mandates", tags=["Mandates"], response_description="A page of your mandates.")
@@ -201,8 +190,7 @@ async def list_mandates(
     An API key needs the `read` or `charge` scope.
     """
     message = pb.ListMandatesRequest(user=query.user, page_size=query.limit, page_token=query.cursor)
-    with caller.connect() as gateway:
-        page = await gateway.checkout.ListMandates(message, metadata=caller.metadata, timeout=deadlines.call_s)
+    page = await caller.call(message)
     data = [*map(schemas.MandateDetails.from_proto, page.mandates)]
     return schemas.MandateList(data=data, has_more=bool(page.next_page_token), next_cursor=page.next_page_token)
 
@@ -216,8 +204,7 @@ async def get_mandate(caller: CurrentCaller, mandate_id: _MandateId, query: _Use
     An API key needs the `read` or `charge` scope.
     """
     message = pb.GetMandateRequest(mandate_id=mandate_id, user=query.user)
-    with caller.connect() as gateway:
-        found = await gateway.checkout.GetMandate(message, metadata=caller.metadata, timeout=deadlines.call_s)
+    found = await caller.call(message)
     return schemas.MandateDetails.from_proto(found.mandate)
 
 
@@ -233,10 +220,7 @@ async def revoke_mandate(caller: CurrentCaller, mandate_id: _MandateId) -> schem
     An API key needs the `charge` scope.
     """
     message = pb.RevokeMandateRequest(mandate_id=mandate_id)
-    with caller.connect() as gateway:
-        ended = await gateway.checkout.RevokeMandate(
-            message, metadata=caller.metadata, timeout=deadlines.attempt_s
-        )
+    ended = await caller.call(message, deadlines.attempt_s)
     return schemas.MandateDetails.from_proto(ended.mandate)
 
 

@@ -19,7 +19,7 @@ from interbank.deadlines import deadlines
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.tasks import cancel_all
 from nodes.http_api.caller import Caller
-from nodes.http_server.gateway import Gateway, Stubs
+from nodes.http_server.gateway import Gateway, PooledChannel
 from nodes.http_server.request_notes import request_notes
 from nodes.rpc.call_batcher import PAY, CallBatcher, StreamLost
 from nodes.rpc.context import Context
@@ -39,7 +39,7 @@ class PaymentForwarder:
     def __init__(self, gateway: Gateway, log: EventLog) -> None:
         self._gateway = gateway
         self._logging = LoggingInterceptor(log)
-        self._stream: tuple[Stubs, CallBatcher] | None = None
+        self._stream: tuple[PooledChannel, CallBatcher] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._reopen_at_s = -math.inf
 
@@ -74,8 +74,9 @@ class PaymentForwarder:
                     raise _to_grpc_error(result.status)
                 if result:
                     return pb.PayResponse.FromString(result.response)
-                with self._gateway.borrow() as stubs:
-                    return await stubs.payments.Pay(request, metadata=metadata, timeout=deadlines.attempt_s)
+                with self._gateway.borrow() as pooled:
+                    response: pb.PayResponse = await pooled.start(request, metadata, deadlines.attempt_s)
+                return response
         except TimeoutError:
             call.error = LeaderError(Status(code=grpc.StatusCode.DEADLINE_EXCEEDED.value[0]))
             raise errors.DeadlineExceeded("the gateway did not respond in time") from None
@@ -91,8 +92,8 @@ class PaymentForwarder:
     def _current_batcher(self) -> CallBatcher | None:
         """Return the stream if it is open, with the current certificate and addresses. Otherwise open one."""
         if self._stream is not None:
-            stubs, batcher = self._stream
-            if batcher.is_open and self._gateway.is_current(stubs):
+            pooled, batcher = self._stream
+            if batcher.is_open and self._gateway.is_current(pooled):
                 return batcher
             self._stream = None
             batcher.close()
@@ -104,12 +105,12 @@ class PaymentForwarder:
         return None
 
     async def _run_stream(self) -> None:
-        with suppress(errors.ClientError, TimeoutError), self._gateway.connect() as stubs:
-            batcher = CallBatcher(stubs.channel)
+        with suppress(errors.ClientError, TimeoutError), self._gateway.connect() as pooled:
+            batcher = CallBatcher(pooled.channel)
             if await asyncio.wait_for(batcher.open(), deadlines.batch_stream_s):
                 if self._stream is not None:
                     self._stream[1].close()
-                self._stream = stubs, batcher
+                self._stream = pooled, batcher
                 await batcher.run()
 
 

@@ -4,7 +4,7 @@ import asyncio
 import re
 from functools import partial
 from http import HTTPStatus
-from typing import Annotated, Any
+from typing import Annotated
 
 from fastapi import APIRouter, Depends, Query, Request, Response
 
@@ -30,6 +30,7 @@ from nodes.http_api.caller import Caller, CurrentCaller, customer_with
 from nodes.http_api.openapi import KEY_HEADER, PAYMENT_FILE
 from nodes.http_api.payments import idempotency_key
 from nodes.http_server.problems import Problem
+from nodes.rpc.calls import UnaryRequest
 from nodes.rpc.errors import RpcError
 from nodes.rpc.interceptors.limits import ConcurrencyLimit
 
@@ -141,9 +142,8 @@ def _describe(instruction: Instruction, answer: Answer) -> schemas.FileOutcome:
     )
 
 
-async def _call(caller: Caller, method: str, message: object) -> Any:
-    with caller.connect() as gateway:
-        return await getattr(gateway.files, method)(message, metadata=caller.metadata, timeout=deadlines.call_s)
+async def _call(caller: Caller, _method: str, message: UnaryRequest[object]) -> object:
+    return await caller.call(message)
 
 
 async def _send(caller: Caller, batch: list[PaymentOrder]) -> list[Answer]:
@@ -151,10 +151,9 @@ async def _send(caller: Caller, batch: list[PaymentOrder]) -> list[Answer]:
     failure: ClientError = OutcomeUnknown("the gateway ended the stream")
     message = pb.PayManyRequest(payments=[each.to_proto() for each in batch])
     try:
-        with caller.connect() as gateway:
-            async for response in gateway.pay_batch(
-                message, metadata=caller.metadata, timeout=deadlines.attempt_s
-            ):
+        # A stream of one request. With several, a write to a rejected stream would hide the rejection.
+        with caller.stream(message, deadlines.attempt_s) as responses:
+            async for response in responses:
                 results.update((each.payment_id, each) for each in response.results)
     except ClientError as error:
         failure = error if isinstance(error, STREAM_REJECTIONS) else OutcomeUnknown(error.message)

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, Protocol, TypeVar, cast
 
 from fastapi import APIRouter, Path, Query, Request, Response
 from google.protobuf.duration_pb2 import Duration
@@ -17,8 +17,8 @@ from nodes.http_api import schemas
 from nodes.http_api.caller import Caller, CurrentCaller
 from nodes.http_api.forwarding import PaymentForwarder
 from nodes.http_api.openapi import IDEMPOTENT, KEY_HEADER, REPLAYED_HEADER
-from nodes.http_server.gateway import Stubs
 from nodes.http_server.problems import Problem, invalid_request
+from nodes.rpc.calls import UnaryRequest
 
 router = APIRouter(prefix="/v1", route_class=schemas.JsonRoute)
 
@@ -48,7 +48,7 @@ async def create_payment(request: Request, body: schemas.PaymentOrCharge) -> Res
     if isinstance(body, schemas.ChargeRequest):
         fields = order_fields(request, body)
         charge = checkout_pb2.ChargeRequest(mandate_id=fields.pop("mandate"), **fields)
-        return await submit(request, lambda gateway: gateway.checkout.Charge, charge)
+        return await submit(request, charge)
     caller, message = Caller(request), pb.PayRequest(**order_fields(request, body))
     forwarder: PaymentForwarder = request.app.state.forwarder
     result = await forwarder.pay(message, caller)
@@ -92,8 +92,8 @@ async def list_payments(
     """
     where = filter_to_proto(cast(PaymentFilter, query.model_dump(exclude={"user", "limit", "cursor"})))
     message = pb.ListPaymentsRequest(user=query.user, page_size=query.limit, page_token=query.cursor, filter=where)
-    with errors_naming(query.request_id, "request_id"), caller.connect() as gateway:
-        page = await gateway.payments.ListPayments(message, metadata=caller.metadata, timeout=deadlines.call_s)
+    with errors_naming(query.request_id, "request_id"):
+        page = await caller.call(message)
     data = [*map(schemas.PaymentDetails.from_proto, page.payments)]
     return schemas.PaymentList(data=data, has_more=bool(page.next_page_token), next_cursor=page.next_page_token)
 
@@ -116,8 +116,7 @@ async def get_payment(
     """
     found_id, own_key = _parse(split_name, key, "id")
     message = pb.GetPaymentRequest(payment_id=found_id, idempotency_key=own_key, **query.model_dump())
-    with caller.connect() as gateway:
-        found = await gateway.payments.GetPayment(message, metadata=caller.metadata, timeout=deadlines.call_s)
+    found = await caller.call(message)
     return schemas.PaymentDetails.from_proto(found.payment)
 
 
@@ -138,7 +137,7 @@ async def create_refund(request: Request, body: schemas.RefundRequest) -> Respon
     else:
         fields |= _original_fields(body.original_id, "original_id")
     with errors_naming(body.request_id or body.original_id, "request_id" if body.request_id else "original_id"):
-        return await submit(request, lambda gateway: gateway.payments.Refund, pb.RefundRequest(**fields))
+        return await submit(request, pb.RefundRequest(**fields))
 
 
 @router.post("/authorizations", tags=["Authorizations"], **IDEMPOTENT)
@@ -152,9 +151,7 @@ async def create_authorization(request: Request, body: schemas.AuthorizationRequ
     """
     fields = order_fields(request, body)
     duration = Duration(seconds=fields.pop("duration_seconds"))
-    return await submit(
-        request, lambda gateway: gateway.payments.Authorize, pb.AuthorizeRequest(**fields, duration=duration)
-    )
+    return await submit(request, pb.AuthorizeRequest(**fields, duration=duration))
 
 
 @router.post("/authorizations/{id:path}/capture", tags=["Authorizations"], **IDEMPOTENT)
@@ -171,7 +168,7 @@ async def capture_authorization(
     An API key needs the `refunds` scope.
     """
     message = pb.CaptureRequest(**order_fields(request, body), **_original_fields(key, "id"))
-    return await submit(request, lambda gateway: gateway.payments.Capture, message)
+    return await submit(request, message)
 
 
 @router.post("/authorizations/{id:path}/void", tags=["Authorizations"], **IDEMPOTENT)
@@ -188,7 +185,6 @@ async def void_authorization(
     """
     return await submit(
         request,
-        lambda gateway: gateway.payments.Void,
         pb.VoidRequest(**order_fields(request, body), **_original_fields(key, "id")),
     )
 
@@ -248,14 +244,21 @@ def _parse(parse: Callable[[str], _Parsed], text: str, field: str) -> _Parsed:
         raise invalid_request((field, str(error))) from None
 
 
-async def submit(request: Request, method: Callable[[Stubs], Any], message: object) -> Response:
+class _Submitted(Protocol):
+    """The response of an RPC that creates a transaction."""
+
+    replayed: bool
+
+    @property
+    def payment(self) -> pb.Payment: ...
+
+
+async def submit(request: Request, message: UnaryRequest[_Submitted]) -> Response:
     """Call an RPC that creates a transaction, and return the transaction as a 201 response.
 
     Raises `Problem` with status 402 if the transaction was declined.
     """
-    caller = Caller(request)
-    with caller.connect() as gateway:
-        result = await method(gateway)(message, metadata=caller.metadata, timeout=deadlines.attempt_s)
+    result = await Caller(request).call(message, deadlines.attempt_s)
     return _respond(result.payment, is_replayed=result.replayed)
 
 

@@ -1,45 +1,24 @@
 """An asynchronous connection to the gateway, shared by many callers who each send their own credentials."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Literal, TypeVar
+from typing import Any, Literal
 
 import grpc
 from fastapi import Request
 
+from interbank.deadlines import default_deadline_s
 from interbank.errors import from_rpc_error, unpack_detail
 from interbank.names import Identity, PeerKind
 from interbank.resolver import resolve
 from interbank.tls import Tls, dial
-from interbank.v1 import (
-    account_pb2_grpc,
-    activation_pb2_grpc,
-    admin_pb2_grpc,
-    api_key_pb2_grpc,
-    bank_statement_pb2_grpc,
-    cash_pb2_grpc,
-    checkout_pb2_grpc,
-    feed_pb2_grpc,
-    file_pb2_grpc,
-    funding_pb2_grpc,
-    oidc_pb2_grpc,
-    operator_pb2_grpc,
-    passkey_pb2,
-    passkey_pb2_grpc,
-    payment_pb2,
-    payment_pb2_grpc,
-    payout_pb2_grpc,
-    proposal_pb2,
-    proposal_pb2_grpc,
-    reconciliation_pb2_grpc,
-    settlement_pb2_grpc,
-    webhook_pb2_grpc,
-)
+from interbank.v1 import passkey_pb2, proposal_pb2
 from nodes.common.tasks import cancel_all
 from nodes.http_server.problems import Problem
+from nodes.rpc.calls import Response, StreamRequest, UnaryRequest, bind_method
 
-_Response = TypeVar("_Response")
+Metadata = tuple[tuple[str, str], ...]
 
 _CALLS_PER_CHANNEL = 64
 """The gateway limits the concurrent streams on a connection. Without this lower limit, gRPC would queue a payment
@@ -70,7 +49,7 @@ class Proposed(Exception):
         self.proposal = proposal
 
 
-async def cancel_on_disconnect(request: Request, call: Awaitable[_Response]) -> _Response:
+async def cancel_on_disconnect(request: Request, call: Awaitable[Response]) -> Response:
     """Await ``call``, but cancel it and raise `Problem` if the HTTP client leaves. Read the body first."""
     task = asyncio.ensure_future(call)
 
@@ -88,38 +67,16 @@ async def cancel_on_disconnect(request: Request, call: Awaitable[_Response]) -> 
         await cancel_all(task, watcher)
 
 
-class Stubs:
-    """The stubs for all of the gateway's services on one gRPC channel."""
+class PooledChannel:
+    """One gRPC channel to the gateway, and the number of its calls in progress."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self.channel = channel
-        self.payments = payment_pb2_grpc.PaymentServiceStub(channel)
-        self.checkout = checkout_pb2_grpc.CheckoutServiceStub(channel)
-        self.feed = feed_pb2_grpc.FeedServiceStub(channel)
-        self.operator = operator_pb2_grpc.OperatorServiceStub(channel)
-        self.accounts = account_pb2_grpc.AccountServiceStub(channel)
-        self.cash = cash_pb2_grpc.CashServiceStub(channel)
-        self.funding = funding_pb2_grpc.FundingServiceStub(channel)
-        self.bank_statements = bank_statement_pb2_grpc.BankStatementServiceStub(channel)
-        self.admin = admin_pb2_grpc.AdminServiceStub(channel)
-        self.api_keys = api_key_pb2_grpc.ApiKeyServiceStub(channel)
-        self.api_key_admin = api_key_pb2_grpc.ApiKeyAdminServiceStub(channel)
-        self.oidc = oidc_pb2_grpc.OidcServiceStub(channel)
-        self.activation = activation_pb2_grpc.ActivationServiceStub(channel)
-        self.passkeys = passkey_pb2_grpc.PasskeyServiceStub(channel)
-        self.settlement = settlement_pb2_grpc.SettlementServiceStub(channel)
-        self.payouts = payout_pb2_grpc.PayoutServiceStub(channel)
-        self.reconciliation = reconciliation_pb2_grpc.ReconciliationServiceStub(channel)
-        self.proposals = proposal_pb2_grpc.ProposalServiceStub(channel)
-        self.files = file_pb2_grpc.FileServiceStub(channel)
-        self.webhooks = webhook_pb2_grpc.WebhookServiceStub(channel)
-        # A stream of one request. With the stub's method, a write to a rejected stream would hide the rejection.
-        self.pay_batch = channel.unary_stream(
-            "/interbank.v1.PaymentService/PayMany",
-            payment_pb2.PayManyRequest.SerializeToString,
-            payment_pb2.PayManyResponse.FromString,
-        )
         self.calls = 0
+
+    def start(self, request: object, metadata: Metadata, timeout_s: float | None) -> Any:
+        """Start the RPC that takes ``request``, and return gRPC's call object."""
+        return bind_method(self.channel, type(request))(request, metadata=metadata, timeout=timeout_s)
 
 
 class Gateway:
@@ -133,17 +90,41 @@ class Gateway:
         self._address = address
         self._get_tls = get_tls
         self._dialed_with: object = None
-        self._pool: list[Stubs] = []
+        self._pool: list[PooledChannel] = []
+
+    async def call(
+        self, request: UnaryRequest[Response], timeout_s: float | None = None, *, metadata: Metadata = ()
+    ) -> Response:
+        """Call the RPC that takes ``request``. Raises like `connect`.
+
+        Without credentials in ``metadata``, the caller is this node itself. The default timeout suits a query, or
+        a change that involves no bank.
+        """
+        with self.connect() as pooled:
+            response: Response = await pooled.start(request, metadata, timeout_s or default_deadline_s(request))
+        return response
 
     @contextmanager
-    def connect(self) -> Iterator[Stubs]:
-        """Provide the stubs for one call or stream.
+    def stream(
+        self, request: StreamRequest[Response], timeout_s: float | None = None, *, metadata: Metadata = ()
+    ) -> Iterator[AsyncIterable[Response]]:
+        """Like `call`, for a stream of responses. It ends with the block, and has no timeout by default."""
+        with self.connect() as pooled:
+            call = pooled.start(request, metadata, timeout_s)
+            try:
+                yield call
+            finally:
+                call.cancel()
+
+    @contextmanager
+    def connect(self) -> Iterator[PooledChannel]:
+        """Provide a channel for one call or stream.
 
         A gRPC error inside the block is raised as `ClientError`, `PasskeyPrompt` or `Proposed`.
         """
         try:
-            with self.borrow() as stubs:
-                yield stubs
+            with self.borrow() as pooled:
+                yield pooled
         except grpc.RpcError as error:
             if challenge := unpack_detail(error, passkey_pb2.PasskeyChallenge):
                 raise PasskeyPrompt("get", challenge.options) from None
@@ -151,25 +132,25 @@ class Gateway:
                 raise Proposed(proposal) from None
             raise from_rpc_error(error) from None
 
-    def is_current(self, stubs: Stubs) -> bool:
-        """Return whether the channel of ``stubs`` uses the current certificate and addresses."""
-        return (self._get_tls(), resolve(self._address)) == self._dialed_with and stubs in self._pool
+    def is_current(self, pooled: PooledChannel) -> bool:
+        """Return whether a channel uses the current certificate and addresses."""
+        return (self._get_tls(), resolve(self._address)) == self._dialed_with and pooled in self._pool
 
     @contextmanager
-    def borrow(self) -> Iterator[Stubs]:
-        """Provide the stubs like `connect`, but let gRPC errors propagate unchanged."""
+    def borrow(self) -> Iterator[PooledChannel]:
+        """Provide a channel like `connect`, but let gRPC errors propagate unchanged."""
         tls = self._get_tls()
         if (current := (tls, resolve(self._address))) != self._dialed_with:
             self._dialed_with, self._pool = current, []  # an old channel ends with its last call
-        stubs = next((each for each in self._pool if each.calls < _CALLS_PER_CHANNEL), None)
-        if stubs is None:
-            stubs = Stubs(dial(self._address, tls, Identity(tls.identity.cluster, PeerKind.GATEWAY)))
-            self._pool.append(stubs)
-        stubs.calls += 1
+        pooled = next((each for each in self._pool if each.calls < _CALLS_PER_CHANNEL), None)
+        if pooled is None:
+            pooled = PooledChannel(dial(self._address, tls, Identity(tls.identity.cluster, PeerKind.GATEWAY)))
+            self._pool.append(pooled)
+        pooled.calls += 1
         try:
-            yield stubs
+            yield pooled
         finally:
-            stubs.calls -= 1
+            pooled.calls -= 1
 
     async def aclose(self) -> None:
         """Close the channels, which cancels their calls."""

@@ -4,12 +4,11 @@ The console uses its real HTTP server, which checks the origin of a request and 
 """
 
 import asyncio
-import copy
 from collections.abc import Callable, Iterator
-from contextlib import aclosing, contextmanager, nullcontext, suppress
+from contextlib import aclosing, contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from itertools import takewhile
-from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
 
@@ -21,14 +20,16 @@ from interbank import ClientError, NotStarted, Unavailable
 from interbank.names import PeerKind
 from interbank.v1 import access_pb2, oidc_pb2
 from interbank.v1 import payment_pb2 as pb
-from nodes.http_server.gateway import Gateway, Stubs
+from nodes.http_server.gateway import Gateway, PooledChannel
 from nodes.http_server.server import WebServer
+from nodes.rpc.calls import find_method
 from nodes.web.customers.app import serve_customers
 from nodes.web.options import ConsoleOptions
 from nodes.web.staff.app import serve_everyone
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.supervisor.lifecycle.planner import node_command
 from tests.support.console_options import console_options
+from tests.support.gateway.fake_connection import FakeConnection
 from tests.support.timing import wait_until
 
 HOSTILE = "\"><xss>{{7*7}} '$(id)'"
@@ -38,26 +39,26 @@ HOSTILE = "\"><xss>{{7*7}} '$(id)'"
 class FaultyGateway(Gateway):
     """The console's connection to a real gateway, on which a test can make calls fail.
 
-    A method is named by its attribute of `Stubs` and its RPC, as in ``payments.Pay``.
+    A method is named by its RPC, as in ``Pay``.
     """
 
     _is_down = False
     _interceptor: tuple[str, Callable[..., Any]] | None = None
 
     @contextmanager
-    def borrow(self) -> Iterator[Stubs]:
+    def borrow(self) -> Iterator[PooledChannel]:
         if self._is_down:
             raise NotStarted("the gateway is unavailable at gateway.internal")
-        with super().borrow() as original:
-            stubs = copy.copy(original)
-            if self._interceptor:
-                method, intercept = self._interceptor
-                service, rpc = method.split(".")
-                stub = copy.copy(getattr(stubs, service))
-                call = getattr(stub, rpc)
-                setattr(stub, rpc, lambda request, **options: intercept(request, lambda: call(request, **options)))
-                setattr(stubs, service, stub)
-            yield stubs
+        with super().borrow() as pooled:
+            yield pooled
+
+    async def call(self, request, *arguments, **options):
+        send = partial(super().call, request, *arguments, **options)
+        if self._interceptor and not self._is_down:
+            method, intercept = self._interceptor
+            if method.rpartition(".")[2] == find_method(type(request)).name:
+                return await intercept(request, send)
+        return await send()
 
     @contextmanager
     def down(self) -> Iterator[None]:
@@ -253,11 +254,8 @@ def activate(url: str, password: str, code: str = "") -> Page:
 ALICE = {"user": "alice", "role": access_pb2.ROLE_CUSTOMER}
 
 
-class LoginStub:
+class LoginStub(FakeConnection):
     """A gateway at which every login succeeds, as alice."""
-
-    def connect(self):
-        return nullcontext(SimpleNamespace(payments=self, oidc=self))
 
     async def Login(self, _, **__):
         return pb.LoginResponse(token=f"a.b.{uuid4()}", approval_token=f"a.b.{uuid4()}", **ALICE)

@@ -31,5 +31,4 @@ async def _match(gateway: Gateway, digests: Iterable[tuple[str, str]]) -> Sequen
     request = pb.MatchUsersRequest()
     for name, digest in digests:
         request.candidates.add(name=name, password_digest=digest)
-    with gateway.connect() as stubs:
-        return (await stubs.admin.MatchUsers(request, timeout=deadlines.peer_call_s)).users
+    return (await gateway.call(request, deadlines.peer_call_s)).users

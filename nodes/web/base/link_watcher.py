@@ -8,7 +8,6 @@ import asyncio
 from contextlib import suppress
 
 from interbank import ClientError
-from interbank.deadlines import deadlines
 from interbank.v1 import checkout_pb2 as pb
 from nodes.core.payment_requests import LINKS_PER_QUERY_MAX
 from nodes.http_server.gateway import Gateway
@@ -37,9 +36,9 @@ class LinkWatcher:
         while waiters := list(self._waiters.items()):
             for start in range(0, len(waiters), LINKS_PER_QUERY_MAX):
                 batch = dict(waiters[start : start + LINKS_PER_QUERY_MAX])
-                with suppress(ClientError), gateway.connect() as stubs:
+                with suppress(ClientError):
                     query = pb.CheckLinksRequest(links=batch.values())
-                    answer = await stubs.checkout.CheckLinks(query, timeout=deadlines.call_s)
+                    answer = await gateway.call(query)
                     for closed, is_open in zip(batch, answer.is_open, strict=True):
                         if not is_open:
                             closed.set()

@@ -32,5 +32,5 @@ async def read_months(console: Console, session: Session, count: int, newest: in
     if not console.config.has_months:
         return {}
     query = pb.ListWindowsRequest(page_size=count, before=newest and newest + 1)
-    listed = await session.call(console, lambda gateway: gateway.settlement.ListWindows, query)
+    listed = await session.call(console, query)
     return {window.number: name_window(console.config, window) for window in listed.windows}

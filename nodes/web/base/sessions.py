@@ -13,7 +13,7 @@ import asyncio
 import math
 import secrets
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from collections.abc import AsyncGenerator, AsyncIterator, Collection
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -24,8 +24,6 @@ from urllib.parse import urlencode
 from cachetools import LRUCache
 from fastapi import APIRouter, Depends, Request, Response, params
 from fastapi.responses import PlainTextResponse
-from google.protobuf.empty_pb2 import Empty
-from google.protobuf.message import Message
 from starlette.formparsers import MultiPartParser
 
 from interbank import (
@@ -36,7 +34,7 @@ from interbank import (
     Unauthenticated,
     Unavailable,
 )
-from interbank.deadlines import deadlines, default_deadline_s
+from interbank.deadlines import deadlines
 from interbank.models import describe_role
 from interbank.v1 import oidc_pb2
 from interbank.v1 import payment_pb2 as pb
@@ -44,9 +42,10 @@ from nodes.common.clock import clock
 from nodes.common.scheduling.rate_limits import source_of
 from nodes.core.users.passkeys import CREDENTIAL_CHARACTERS_MAX
 from nodes.core.users.providers import STAFF
-from nodes.http_server.gateway import Stubs, cancel_on_disconnect
+from nodes.http_server.gateway import Metadata, cancel_on_disconnect
 from nodes.http_server.problems import Problem, invalid_request
 from nodes.http_server.request_notes import request_notes
+from nodes.rpc.calls import PagedRequest, UnaryRequest, find_method, method_path, request_next_page
 from nodes.rpc.context import DEVICE_TOKEN_KEY, FORWARDED_FOR_KEY, PASSKEY_CREDENTIAL_KEY
 from nodes.rpc.fair_queue import Busy, FairQueue
 from nodes.rpc.interceptors.access_control import load_access_rules
@@ -109,7 +108,7 @@ class Session(_Credentials):
     has_ended: bool = False
 
     @property
-    def metadata(self) -> tuple[tuple[str, str], ...]:
+    def metadata(self) -> Metadata:
         """The gRPC metadata that authenticates calls to the gateway as this user."""
         metadata = (
             ("authorization", f"Bearer {self.token}"),
@@ -120,29 +119,27 @@ class Session(_Credentials):
         return (*metadata, *((key, value) for key, value in optional if value))
 
     async def call(
-        self,
-        console: Console,
-        select: Callable[[Stubs], Callable[..., Awaitable[_Response]]],
-        request: Message,
-        timeout_s: float | None = None,
+        self, console: Console, request: UnaryRequest[_Response], timeout_s: float | None = None
     ) -> _Response:
-        """Call the gateway's unary method that ``select`` returns, as this user. Raises `ClientError`."""
+        """Make a call like `Gateway.call`, as this user. Raises `ClientError`."""
         try:
-            with console.gateway.connect() as gateway:
-                return await select(gateway)(
-                    request, metadata=self.metadata, timeout=timeout_s or default_deadline_s(request)
-                )
+            return await console.gateway.call(request, timeout_s, metadata=self.metadata)
         except Unauthenticated:
             self.has_ended = True  # so that an outage does not revive it
             raise
 
+    async def pages(
+        self, console: Console, request: PagedRequest[_Response], timeout_s: float | None = None
+    ) -> AsyncGenerator[_Response, None]:
+        """Yield each page of a list, with one `call` for each."""
+        following: PagedRequest[_Response] | None = request
+        while following is not None:
+            listed = await self.call(console, following, timeout_s)
+            following = request_next_page(following, listed)
+            yield listed
+
     async def authorize(
-        self,
-        console: Console,
-        select: Callable[[Stubs], Callable[..., Awaitable[object]]],
-        request: Message,
-        *,
-        in_outage: Collection[str],
+        self, console: Console, request: UnaryRequest[object], *, in_outage: Collection[str]
     ) -> None:
         """Ask the gateway to authorize an action, by making a call as `call` does.
 
@@ -150,7 +147,7 @@ class Session(_Credentials):
         """
         is_exempt = self.role in in_outage
         try:
-            await self.call(console, select, request, _CONFIRM_TIMEOUT_S if is_exempt else deadlines.call_s)
+            await self.call(console, request, _CONFIRM_TIMEOUT_S if is_exempt else deadlines.call_s)
         except (Unavailable, OutcomeUnknown):
             if not is_exempt:
                 raise
@@ -167,7 +164,6 @@ class Session(_Credentials):
         try:
             listed = await self.call(
                 console,
-                lambda gateway: gateway.payments.ListSessions,
                 pb.ListSessionsRequest(),
                 # Only a session that was confirmed before can continue without the response.
                 _CONFIRM_TIMEOUT_S if self.user else deadlines.call_s,
@@ -208,11 +204,7 @@ def source_address(request: Request) -> str:
 
 
 async def call_as_visitor(
-    request: Request,
-    console: Console,
-    select: Callable[[Stubs], Callable[..., Awaitable[_Response]]],
-    message: Message,
-    timeout_s: float | None = None,
+    request: Request, console: Console, message: UnaryRequest[_Response], timeout_s: float | None = None
 ) -> _Response:
     """Make a short call like `Session.call`, for a browser that is not logged in. Raises `ClientError`.
 
@@ -220,9 +212,8 @@ async def call_as_visitor(
     """
     address = source_address(request)
     async with wait_in(_visitors, source_of(address)):
-        with console.gateway.connect() as gateway:
-            metadata = (FORWARDED_FOR_KEY, address), *request_notes().metadata
-            return await select(gateway)(message, metadata=metadata, timeout=timeout_s or deadlines.call_s)
+        metadata = (FORWARDED_FOR_KEY, address), *request_notes().metadata
+        return await console.gateway.call(message, timeout_s or deadlines.call_s, metadata=metadata)
 
 
 @asynccontextmanager
@@ -320,21 +311,19 @@ async def require_csrf_token(request: Request, session: Session) -> None:
             raise Problem(403, "csrf", "this form belongs to another session: reload the page")
 
 
-def requires_role_for(rpc: str) -> params.Depends:
-    """Return a route dependency that refuses the roles that may not call ``rpc``, such as ``PaymentService/Pay``.
+def requires_role_for(request_type: type[UnaryRequest[object]]) -> params.Depends:
+    """Return a route dependency that refuses the roles that may not call the RPC with this type of request.
 
     A route needs it if anything can fail before that call, such as the validation of a form. Only the gateway
     writes the audit log, so the dependency sends it an empty request to deny. Permitted roles cause no call.
     """
-    method = f"/interbank.v1.{rpc}"
-    rule = load_access_rules([method.split("/")[1]])[method]
+    method = find_method(request_type)
+    rule = load_access_rules([method.containing_service.full_name])[method_path(method)]
     roles = {describe_role(role) for role in (rule.console or rule).roles}
 
     async def check(console: CurrentConsole, session: CurrentSession) -> None:
         if session.role not in roles:
-            await session.call(
-                console, lambda gateway: gateway.channel.unary_unary(method, Empty.SerializeToString), Empty()
-            )
+            await session.call(console, request_type())
             raise PermissionDenied("your role does not allow this")
 
     return params.Depends(check)
@@ -370,10 +359,9 @@ async def start_session(
     refuse_if_passkeys_only(console)
     login.scope = login_scope(console, request.url.path, opens_wallet=asks_for_wallet(request))
     device_token = cookies.read_device_token(request, console.server.tls, login.user)
-    with console.gateway.connect() as gateway:
-        metadata = (FORWARDED_FOR_KEY, source_address(request)), (DEVICE_TOKEN_KEY, device_token)
-        call = gateway.payments.Login(login, metadata=metadata, timeout=deadlines.login_s)
-        started = await cancel_on_disconnect(request, call)
+    metadata = (FORWARDED_FOR_KEY, source_address(request)), (DEVICE_TOKEN_KEY, device_token)
+    call = console.gateway.call(login, deadlines.login_s, metadata=metadata)
+    started = await cancel_on_disconnect(request, call)
     return adopt_session(request, console, started, response, request.url.path)
 
 
@@ -445,7 +433,7 @@ async def list_providers(request: Request, console: Console) -> list[str]:
     if console.config.passkeys_only:
         return []
     query = oidc_pb2.ListProvidersRequest()
-    listed = await call_as_visitor(request, console, lambda gateway: gateway.oidc.ListProviders, query)
+    listed = await call_as_visitor(request, console, query)
     return [each for each in listed.providers if each != STAFF or not console.config.customers_only]
 
 
@@ -508,6 +496,6 @@ async def _end_at_gateway(console: Console, session: Session) -> None:
     with suppress(ClientError):
         while clock.now_s() < session.expires_at:
             with suppress(Unavailable, OutcomeUnknown):
-                await session.call(console, lambda gateway: gateway.payments.Logout, pb.LogoutRequest())
+                await session.call(console, pb.LogoutRequest())
                 return
             await asyncio.sleep(_CONFIRM_INTERVAL_S)

@@ -32,7 +32,7 @@ class Watch:
     async def expect_event(self, console: Console, session: Session) -> None:
         """Render the fragment again after the user's next event. Call this first, so that no event is missed."""
         query = feed_pb2.ListEventsRequest(after="now")
-        end = await session.call(console, lambda gateway: gateway.feed.ListEvents, query)
+        end = await session.call(console, query)
         self.expect(_wait_for_event(console, session, end.cursor))
 
     def cancel(self) -> None:
@@ -42,14 +42,10 @@ class Watch:
 
 
 async def _wait_for_event(console: Console, session: Session, cursor: str) -> None:
-    with console.gateway.connect() as gateway:
-        call = gateway.feed.WatchEvents(feed_pb2.WatchEventsRequest(after=cursor), metadata=session.metadata)
-        try:
-            async for message in call:
-                if message.events:
-                    return
-        finally:
-            call.cancel()
+    with console.gateway.stream(feed_pb2.WatchEventsRequest(after=cursor), metadata=session.metadata) as messages:
+        async for message in messages:
+            if message.events:
+                return
 
 
 async def _open_watch() -> AsyncIterator[Watch]:

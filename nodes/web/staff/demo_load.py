@@ -137,10 +137,9 @@ class DemoLoad:
             token = ""
             try:
                 token = await self._log_in(payment.payer)
-                with self._gateway.connect() as gateway:
-                    response = await gateway.payments.Pay(
-                        payment.request, metadata=(("authorization", f"Bearer {token}"),), timeout=deadlines.call_s
-                    )
+                response = await self._gateway.call(
+                    payment.request, metadata=(("authorization", f"Bearer {token}"),)
+                )
             except ClientError as error:
                 if isinstance(error, Rejected) or (isinstance(error, Unauthenticated) and not token):
                     self.switch(is_on=False, error=f"{payment.payer} cannot pay: {error.message}")
@@ -155,6 +154,5 @@ class DemoLoad:
         async with self._login_lock:  # one session for each user, not for each worker
             if user not in self._tokens:
                 request = pb.LoginRequest(user=user, password=f"{user}123")
-                with self._gateway.connect() as gateway:
-                    self._tokens[user] = (await gateway.payments.Login(request, timeout=deadlines.call_s)).token
+                self._tokens[user] = (await self._gateway.call(request, deadlines.call_s)).token
             return self._tokens[user]

@@ -22,7 +22,7 @@ async def load_owners(console: Console, session: Session, accounts: Iterable[str
     names, users = sorted(filter(is_user_name, set(owners.values()))), dict[str, admin_pb2.User]()
     for start in range(0, len(names), _NAMES_MAX):
         query = admin_pb2.ListUsersRequest(names=names[start : start + _NAMES_MAX])
-        listed = await session.call(console, lambda gateway: gateway.admin.ListUsers, query)
+        listed = await session.call(console, query)
         users |= {user.name: user for user in listed.users}
     return {account: users[name] for account, name in owners.items() if name in users}
 
@@ -39,7 +39,7 @@ async def load_drawers(console: Console, session: Session, user: str) -> dict[st
     """Return the drawers of a cashier by account, as far as their banks answer. Other users have none."""
     try:
         query = cash_pb2.ListDrawersRequest(user=user)
-        listed = await session.call(console, lambda gateway: gateway.cash.ListDrawers, query)
+        listed = await session.call(console, query)
     except (Unavailable, OutcomeUnknown):
         return {}
     return {drawer.account: drawer for drawer in listed.drawers}
@@ -51,11 +51,11 @@ async def load_money(console: Console, session: Session, user: admin_pb2.User) -
         return {}
     query = account_pb2.ListAccountsRequest(user=user.name)
     try:
-        listed = await session.call(console, lambda gateway: gateway.accounts.ListAccounts, query)
+        listed = await session.call(console, query)
     except (Unavailable, OutcomeUnknown):  # A bank that hangs must not keep staff from securing the account.
         listed = account_pb2.ListAccountsResponse()
     search = operator_pb2.SearchPaymentsRequest(user=user.name, page_size=_LATEST_PAYMENTS)
-    found = await session.call(console, lambda gateway: gateway.operator.SearchPayments, search)
+    found = await session.call(console, search)
     return {
         "balances": {balance.account: Balance.from_proto(balance) for balance in listed.accounts},
         "drawers": await load_drawers(console, session, user.name) if listed.accounts else {},

@@ -1,9 +1,7 @@
 """The gateway's real webhook and feed services, as the HTTP API sees them, but without a network."""
 
-from contextlib import nullcontext
 from datetime import UTC
 from functools import partial
-from types import SimpleNamespace
 from unittest.mock import Mock
 from uuid import uuid4
 
@@ -20,12 +18,13 @@ from nodes.rpc.errors import RpcError
 from nodes.rpc.interceptors.base import current_call
 from tests.support.gateway.administered import entry
 from tests.support.gateway.engine import ALICE, store_decisions
+from tests.support.gateway.fake_connection import FakeConnection
 
 USER = entry("alice")
 
 
-class WebhookGateway:
-    """Stands in for `nodes.http_server.gateway.Gateway`. Every call is made by ``caller``."""
+class WebhookGateway(FakeConnection):
+    """The gateway's real webhook service and feed. Every call is made by ``caller``."""
 
     def __init__(self, administered):
         self.node, self.revoked, self.caller, self.valid_from = administered, {}, ALICE, 100
@@ -36,17 +35,12 @@ class WebhookGateway:
         await node.start()
         await node.apply(users or [USER])
         service = WebhookService(Mock(registry=node.registry), node.engine, Mock(), lambda: self.revoked)
-        names = pb.DESCRIPTOR.services_by_name["WebhookService"].methods_by_name
-        self.webhooks = SimpleNamespace(**{name: partial(self._call, getattr(service, name)) for name in names})
+        for name in pb.DESCRIPTOR.services_by_name["WebhookService"].methods_by_name:
+            setattr(self, name, partial(self._call, getattr(service, name)))
         feed = FeedService(Mock(), node.engine, Mock(), UTC, node.registry)
-        self.feed = SimpleNamespace(
-            ListEvents=partial(self._call, feed.ListEvents),
-            WatchUserEvents=lambda request: Mock(__aiter__=lambda _: feed.WatchUserEvents(request, None)),
-        )
+        self.ListEvents = partial(self._call, feed.ListEvents)
+        self.WatchUserEvents = partial(feed.WatchUserEvents, context=None)
         return self
-
-    def connect(self):
-        return nullcontext(self)
 
     async def _call(self, method, request, **_):
         set_caller(self.caller)
@@ -63,10 +57,10 @@ class WebhookGateway:
         request = pb.AuthorizeEndpointChangeRequest(
             endpoint_id=endpoint_id, change=change, values=values, cursor=cursor
         )
-        return (await self.webhooks.AuthorizeEndpointChange(request)).endpoint
+        return (await self.AuthorizeEndpointChange(request)).endpoint
 
     async def check(self, endpoint_id="we_1"):
-        return (await self.webhooks.CheckEndpoint(pb.CheckEndpointRequest(endpoint_id=endpoint_id))).endpoint
+        return (await self.CheckEndpoint(pb.CheckEndpointRequest(endpoint_id=endpoint_id))).endpoint
 
     async def stored(self, endpoint_id="we_1"):
         return await self.node.engine.query(lambda state: state.store.tables.endpoints.load(endpoint_id))
@@ -93,4 +87,4 @@ class WebhookGateway:
             return decision
 
         self.node.engine.on_decided([await self.node.engine.query(decide)])
-        return (await self.feed.ListEvents(feed_pb2.ListEventsRequest(after="now"))).cursor
+        return (await self.ListEvents(feed_pb2.ListEventsRequest(after="now"))).cursor

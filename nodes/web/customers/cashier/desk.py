@@ -11,11 +11,12 @@ from fastapi import APIRouter, Request, Response
 
 from interbank import OutcomeUnknown, ResourceExhausted, Unavailable
 from interbank.v1 import cash_pb2 as pb
+from interbank.v1 import checkout_pb2
 from nodes.web.base.pages import page
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
 
-router = APIRouter(prefix="/account/desk", dependencies=[requires_role_for("CheckoutService/Approve")])
+router = APIRouter(prefix="/account/desk", dependencies=[requires_role_for(checkout_pb2.ApproveRequest)])
 
 
 @router.get("")
@@ -33,7 +34,7 @@ async def show_drawer(request: Request, console: CurrentConsole, session: Curren
 async def _read_drawers(console: Console, session: Session) -> Sequence[pb.Drawer]:
     """Return the drawer of each of the cashier's accounts, or none if the gateway or a bank cannot be asked."""
     with suppress(Unavailable, OutcomeUnknown, ResourceExhausted):
-        listed = await session.call(console, lambda gateway: gateway.cash.ListDrawers, pb.ListDrawersRequest())
+        listed = await session.call(console, pb.ListDrawersRequest())
         if not listed.unavailable_banks:
             return [*listed.drawers]
     return []

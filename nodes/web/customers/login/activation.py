@@ -89,7 +89,7 @@ async def _check(
     request: Request, console: Console, form: _Fields, origin: str = ""
 ) -> pb.CheckActivationResponse:
     query = pb.CheckActivationRequest(token=form.token, code=form.code, origin=origin)
-    checked = await call_as_visitor(request, console, lambda gateway: gateway.activation.CheckActivation, query)
+    checked = await call_as_visitor(request, console, query)
     if console.config.customers_only and checked.role != ROLE_CUSTOMER:
         raise Problem(
             403,
@@ -105,8 +105,7 @@ async def _activate(
 ) -> Response:
     metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
     order.start_session, order.language = True, language_tag(current_locale.get())
-    with console.gateway.connect() as gateway:
-        done = await gateway.activation.Activate(order, metadata=metadata, timeout=deadlines.login_s)
+    done = await console.gateway.call(order, deadlines.login_s, metadata=metadata)
     if done.HasField("login"):
         return adopt_session(request, console, done.login, load_page("/account"), "/account")
     return _step(request, "done", checked=checked, has_passkey=bool(order.credential))

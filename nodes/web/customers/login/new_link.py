@@ -42,7 +42,7 @@ async def request_link(
     typed = address_or_name[:_ADDRESS_CHARACTERS_MAX]
     order = RequestLinkRequest(address_or_name=typed, language=language_tag(current_locale.get()))
     try:
-        await call_as_visitor(request, console, lambda gateway: gateway.activation.RequestLink, order)
+        await call_as_visitor(request, console, order)
     except ClientError as error:  # Its message may contain an internal address.
         if isinstance(error, ResourceExhausted):
             message = _("Too many links have been requested. Try again in a few minutes")

@@ -66,8 +66,7 @@ async def begin(request: Request, console: CurrentConsole, provider: _Provider) 
     order = pb.BeginLoginRequest(provider=provider, redirect_uri=_redirect_uri(request, provider))
     try:
         _require_audience(console, provider)
-        with console.gateway.connect() as gateway:
-            begun = await gateway.oidc.BeginLogin(order, metadata=_metadata(request), timeout=deadlines.login_s)
+        begun = await console.gateway.call(order, deadlines.login_s, metadata=_metadata(request))
     except ClientError as error:
         return await show_failure(request, console, target, error, opens_wallet=opens_wallet)
     response = redirect(begun.authorization_url)
@@ -106,8 +105,7 @@ async def complete(request: Request, console: CurrentConsole, provider: _Provide
             )
             failure.reason = TRANSLATED
             raise failure
-        with console.gateway.connect() as gateway:
-            done = await gateway.oidc.CompleteLogin(order, metadata=_metadata(request), timeout=deadlines.login_s)
+        done = await console.gateway.call(order, deadlines.login_s, metadata=_metadata(request))
     except ClientError as error:
         return await show_failure(request, console, target, error, opens_wallet=opens_wallet)
     csrf_token = secrets.token_hex(32)

@@ -22,7 +22,7 @@ router = APIRouter(prefix="/account/api-keys")
 @router.get("")
 async def list_keys(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Show the customer's API keys, and the form for creating a key."""
-    listed = await session.call(console, lambda gateway: gateway.api_keys.ListApiKeys, pb.ListApiKeysRequest())
+    listed = await session.call(console, pb.ListApiKeysRequest())
     return page(request, "api_keys.html.j2", keys=[*map(ApiKey.from_proto, listed.api_keys)])
 
 
@@ -45,7 +45,7 @@ class _NewKey(BaseModel):
         return creation_request(self.password.get_secret_value(), self.name, self.scope, limit_minor, expires_in)
 
 
-@router.post("", dependencies=[requires_role_for("ApiKeyService/CreateApiKey")])
+@router.post("", dependencies=[requires_role_for(pb.CreateApiKeyRequest)])
 async def create_key(
     request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[_NewKey, Form()]
 ) -> Response:
@@ -55,7 +55,7 @@ async def create_key(
     """
     try:
         order = form.to_request(console.config.currency)
-        created = await session.call(console, lambda gateway: gateway.api_keys.CreateApiKey, order)
+        created = await session.call(console, order)
     except Unauthenticated:
         raise
     except ClientError as error:
@@ -67,5 +67,5 @@ async def create_key(
 @router.post("/{key_id}/revoke")
 async def revoke_key(console: CurrentConsole, session: CurrentSession, key_id: str) -> Response:
     """Revoke one of the customer's keys."""
-    await session.call(console, lambda gateway: gateway.api_keys.RevokeApiKey, pb.RevokeApiKeyRequest(id=key_id))
+    await session.call(console, pb.RevokeApiKeyRequest(id=key_id))
     return load_page(router.prefix)

@@ -51,7 +51,7 @@ async def list_mandates(
     if session.role == "auditor" and not user:
         return redirect("/accounts")
     query = pb.ListMandatesRequest(page_token=after, user=user)
-    listed = await session.call(console, lambda gateway: gateway.checkout.ListMandates, query)
+    listed = await session.call(console, query)
     return page(request, "account_mandates.html.j2", user=user, after=after, listed=listed)
 
 
@@ -61,7 +61,7 @@ async def show_mandate(
 ) -> Response:
     """Show one mandate. Its merchant also sees the form for charging it."""
     query = pb.GetMandateRequest(mandate_id=mandate_id, user=user)
-    found = await session.call(console, lambda gateway: gateway.checkout.GetMandate, query)
+    found = await session.call(console, query)
     return page(request, "account_mandate.html.j2", user=user, mandate=found.mandate, payment_id=new_payment_id())
 
 
@@ -69,7 +69,7 @@ async def show_mandate(
 async def revoke_mandate(console: CurrentConsole, session: CurrentSession, mandate_id: str) -> Response:
     """Revoke a mandate, as its payer or its merchant."""
     order = pb.RevokeMandateRequest(mandate_id=mandate_id)
-    await session.call(console, lambda gateway: gateway.checkout.RevokeMandate, order)
+    await session.call(console, order)
     return load_page(f"/account/mandates/{quote(mandate_id)}")
 
 
@@ -81,7 +81,7 @@ class _Charge(BaseModel):
     memo: str = ""
 
 
-@router.post("/mandates/{mandate_id}/charges", dependencies=[requires_role_for("CheckoutService/Charge")])
+@router.post("/mandates/{mandate_id}/charges", dependencies=[requires_role_for(pb.ChargeRequest)])
 async def charge(
     request: Request,
     console: CurrentConsole,
@@ -95,7 +95,7 @@ async def charge(
         order = pb.ChargeRequest(
             payment_id=form.payment_id, mandate_id=mandate_id, amount_minor=amount_minor, memo=form.memo
         )
-        answer = await session.call(console, lambda gateway: gateway.checkout.Charge, order)
+        answer = await session.call(console, order)
         result = TransactionResult.from_proto(answer.payment)
     except ClientError as error:
         return answer_with_error(request, error, form.payment_id)
@@ -128,7 +128,7 @@ async def list_requests(
         return redirect("/accounts")
     listed = await _search_requests(console, session, search)
     own = payment_pb2.GetBalanceRequest(user=search.user)
-    funds = Balances.from_proto(await session.call(console, lambda gateway: gateway.payments.GetBalance, own))
+    funds = Balances.from_proto(await session.call(console, own))
     context = {"user": search.user, "after": search.after, "search": search, "listed": listed, "funds": funds}
     return page(request, "account_requests.html.j2", 200, payment_id=new_payment_id(), **context)
 
@@ -141,7 +141,7 @@ async def _search_requests(
     query = pb.ListPaymentRequestsRequest(
         page_token=search.after, user=search.user, status=status, end_to_end_id=search.q
     )
-    listed = await session.call(console, lambda gateway: gateway.checkout.ListPaymentRequests, query)
+    listed = await session.call(console, query)
     named = await _find_named_request(console, session, search.q, search.user) if search.q else None
     if named and named.end_to_end_id != search.q and not search.after and status in (0, named.status):
         listed.payment_requests.insert(0, named)
@@ -155,15 +155,13 @@ async def _find_named_request(
 
     async def get_request(request_id: str) -> pb.PaymentRequest:
         query = pb.GetPaymentRequestRequest(request_id=request_id, user=user)
-        found = await session.call(console, lambda gateway: gateway.checkout.GetPaymentRequest, query)
+        found = await session.call(console, query)
         return found.payment_request
 
     with suppress(NotFound, InvalidArgument):
         return await get_request(parse_name(name))
     with suppress(NotFound, InvalidArgument):
-        found = await session.call(
-            console, lambda gateway: gateway.payments.GetPayment, lookup_request(name, user)
-        )
+        found = await session.call(console, lookup_request(name, user))
         if request_id := found.payment.request_transaction_id:
             return await get_request(request_id)
     return None
@@ -202,11 +200,11 @@ class NewRequest(BaseModel):
             message.mandate.period = pb.Period.Value(f"PERIOD_{self.period.upper() or 'UNSPECIFIED'}")
             message.mandate.per_charge_minor = _minor(self.per_charge, currency)
             message.mandate.per_period_minor = _minor(self.per_period, currency)
-        created = await session.call(console, lambda gateway: gateway.checkout.CreatePaymentRequest, message)
+        created = await session.call(console, message)
         return created.payment_request
 
 
-@router.post("/requests", dependencies=[requires_role_for("CheckoutService/CreatePaymentRequest")])
+@router.post("/requests", dependencies=[requires_role_for(pb.CreatePaymentRequestRequest)])
 async def create_request(
     request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[NewRequest, Form()]
 ) -> Response:
@@ -224,5 +222,5 @@ async def create_request(
 async def cancel_request(console: CurrentConsole, session: CurrentSession, request_id: str) -> Response:
     """Cancel a payment request and reload the list, which shows whether it was cancelled or paid first."""
     order = pb.CancelPaymentRequestRequest(request_id=request_id)
-    await session.call(console, lambda gateway: gateway.checkout.CancelPaymentRequest, order)
+    await session.call(console, order)
     return load_page("/account/requests")

@@ -15,7 +15,7 @@ from nodes.web.base.state import CurrentConsole
 
 _Field = Annotated[str, Form()]
 
-router = APIRouter(prefix="/account/tills", dependencies=[requires_role_for("ApiKeyService/CreateApiKey")])
+router = APIRouter(prefix="/account/tills", dependencies=[requires_role_for(pb.CreateApiKeyRequest)])
 
 
 @router.get("")
@@ -23,7 +23,7 @@ async def list_tills(
     request: Request, console: CurrentConsole, session: CurrentSession, *, was_used: bool = False
 ) -> Response:
     """Show the paired tills and the unused codes, and the form for another code."""
-    listed = await session.call(console, lambda gateway: gateway.api_keys.ListApiKeys, pb.ListApiKeysRequest())
+    listed = await session.call(console, pb.ListApiKeysRequest())
     keys = [*map(ApiKey.from_proto, listed.api_keys)]
     return page(request, "tills.html.j2", keys=keys, stopped=_name_stopped_tills(keys), was_used=was_used)
 
@@ -44,7 +44,7 @@ async def create_code(
     order = pb.CreateApiKeyRequest(name=name, password=password, scopes=[SCOPE_PAIRING])
     order.expires_in.FromSeconds(PAIRING_LIFETIME_S_MAX)
     try:
-        created = await session.call(console, lambda gateway: gateway.api_keys.CreateApiKey, order)
+        created = await session.call(console, order)
     except Unauthenticated:
         raise
     except ClientError as error:
@@ -59,7 +59,7 @@ async def unpair(console: CurrentConsole, session: CurrentSession, key_id: str) 
     """Revoke a till or an unused code."""
     order = pb.RevokeApiKeyRequest(id=key_id)
     try:
-        await session.call(console, lambda gateway: gateway.api_keys.RevokeApiKey, order)
+        await session.call(console, order)
     except NotFound:  # The code has been used since the list was shown, and a working till has replaced it.
         return load_page(f"{router.prefix}?was_used=true")
     return load_page(router.prefix)

@@ -25,7 +25,7 @@ _SALES = pb.PaymentFilter(
     kinds=[pb.TRANSACTION_KIND_PAYMENT, pb.TRANSACTION_KIND_CAPTURE], outcome=pb.OUTCOME_COMMITTED
 )
 
-router = APIRouter(prefix="/account", dependencies=[requires_role_for("CheckoutService/CreatePaymentRequest")])
+router = APIRouter(prefix="/account", dependencies=[requires_role_for(checkout_pb2.CreatePaymentRequestRequest)])
 
 
 class _Owner(sale.Seller):
@@ -109,7 +109,7 @@ async def request_live(
 
 async def _read_banks(console: Console, session: Session) -> list[str]:
     """Return the banks at which the user has an account that is not known to be closed."""
-    answer = await session.call(console, lambda gateway: gateway.payments.GetBalance, pb.GetBalanceRequest())
+    answer = await session.call(console, pb.GetBalanceRequest())
     funds = Balances.from_proto(answer)
     banks = [balance.account.partition("@")[2] for balance in funds.balances if balance.status != "closed"]
     return [*banks, *funds.unavailable_banks]
@@ -117,13 +117,13 @@ async def _read_banks(console: Console, session: Session) -> list[str]:
 
 async def _read_request(console: Console, session: Session, request_id: str) -> checkout_pb2.PaymentRequest:
     query = checkout_pb2.GetPaymentRequestRequest(request_id=request_id)
-    found = await session.call(console, lambda gateway: gateway.checkout.GetPaymentRequest, query)
+    found = await session.call(console, query)
     return found.payment_request
 
 
 async def _read_received(console: Console, session: Session) -> dict[str, Any]:
     query = pb.ListPaymentsRequest(filter=_SALES, include_merchant_names=True, include_person_names=True)
-    newest = await session.call(console, lambda gateway: gateway.payments.ListPayments, query)
+    newest = await session.call(console, query)
     received = [payment for payment in Page.from_proto(newest).payments if payment.direction == "incoming"]
     names = {**newest.merchant_names, **newest.person_names}
     return {"received": received, "names": names, "now_s": clock.now_s()}

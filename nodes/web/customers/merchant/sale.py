@@ -61,13 +61,9 @@ async def read_view(
     """Return what a seller may see now, and make ``watch`` expect its next change. Raises `ClientError`."""
 
     async def follow() -> AsyncGenerator[WatchTillResponse, None]:
-        with console.gateway.connect() as gateway:
-            call = gateway.feed.WatchTill(query, metadata=caller.metadata)
-            try:
-                async for view in call:
-                    yield view
-            finally:
-                call.cancel()
+        with console.gateway.stream(query, metadata=caller.metadata) as stream:
+            async for view in stream:
+                yield view
 
     async def wait_for_change() -> None:
         async with aclosing(views):
@@ -221,7 +217,7 @@ async def _cancel(request: Request, seller: Seller, request_id: str) -> Response
     order = pb.CancelPaymentRequestRequest(request_id=request_id)
     try:
         if _state_of(await seller.read(request_id)) == "open":
-            await seller.caller.call(seller.console, lambda gateway: gateway.checkout.CancelPaymentRequest, order)
+            await seller.caller.call(seller.console, order)
     except ClientError as error:
         text = _("The cancellation was not confirmed, so the code may still be paid. Try again.")
         return _refuse(request, text, _status_of(error))
@@ -231,7 +227,7 @@ async def _cancel(request: Request, seller: Seller, request_id: str) -> Response
 async def _undo(request: Request, seller: Seller, request_id: str) -> Response:
     order = pb.UndoSaleRequest(request_id=request_id)
     try:
-        undo = await seller.caller.call(seller.console, lambda gateway: gateway.checkout.UndoSale, order)
+        undo = await seller.caller.call(seller.console, order)
     except ClientError as error:
         if (status := _status_of(error)) < 500:
             return _refuse(request, explain(error), status)

@@ -24,7 +24,7 @@ _FIELD_FORMAT = "%Y-%m-%dT%H:%M"
 """The value of an ``<input type="datetime-local">``."""
 _NO_ANSWER = Unavailable, OutcomeUnknown, ResourceExhausted
 
-router = APIRouter(prefix="/account/takings", dependencies=[requires_role_for("FeedService/GetDailySales")])
+router = APIRouter(prefix="/account/takings", dependencies=[requires_role_for(GetDailySalesRequest)])
 
 
 @router.get("")
@@ -37,7 +37,7 @@ async def takings(
     totals, problem, status = None, "", 200
     try:
         query = _parse_period(start, end, ZoneInfo(console.config.time_zone))
-        totals = await session.call(console, lambda gateway: gateway.feed.GetDailySales, query)
+        totals = await session.call(console, query)
     except InvalidArgument as error:
         problem, status = explain(error), 400
     except _NO_ANSWER:
@@ -50,7 +50,7 @@ async def takings_today(request: Request, console: CurrentConsole, session: Curr
     """Return the figure on a merchant's home page. It is loaded separately, so that it cannot delay the page."""
     totals = None
     with suppress(*_NO_ANSWER):
-        totals = await session.call(console, lambda gateway: gateway.feed.GetDailySales, GetDailySalesRequest())
+        totals = await session.call(console, GetDailySalesRequest())
     return page(request, "account_sales.html.j2", totals=totals)
 
 
@@ -77,7 +77,7 @@ async def find_sale(
         midnight = datetime.combine(day, time(), ZoneInfo(console.config.time_zone))
         query.filter.decided_from.FromDatetime(midnight)
         query.filter.decided_before.FromDatetime(midnight + timedelta(days=1))
-    found = await session.call(console, lambda gateway: gateway.payments.ListPayments, query)
+    found = await session.call(console, query)
     return page(
         request,
         "takings_search.html.j2",

@@ -116,7 +116,7 @@ async def pair(
         return page(request, "till_pair_step.html.j2", 409, step="taken", stall=stall)
     order = PairTillRequest(validate_only=not is_confirmed)
     try:
-        paired = await _as_caller(request, token).call(console, lambda gateway: gateway.api_keys.PairTill, order)
+        paired = await _as_caller(request, token).call(console, order)
     except (Unauthenticated, PermissionDenied):
         return page(request, "till_pair_step.html.j2", 404, step="invalid")
     if not is_confirmed:
@@ -168,7 +168,7 @@ async def leave(request: Request, console: CurrentConsole, till: _CurrentTill) -
     """Revoke the till's key and make the browser forget it, so that nobody is stuck with an unwanted pairing."""
     order = RevokeApiKeyRequest(id=api_key_id(till.caller.token))
     with suppress(Unauthenticated):  # The key has already stopped working.
-        await till.caller.call(console, lambda gateway: gateway.api_keys.RevokeApiKey, order)
+        await till.caller.call(console, order)
     cookie_jar.delete_cookie(request, response := load_page(router.prefix), till_cookie_name(console.server.tls))
     return response
 

@@ -28,7 +28,7 @@ from nodes.web.base.state import Console, CurrentConsole
 _Id = Annotated[str, Path(pattern="^[0-9A-Za-z_-]{1,64}$")]
 
 router = APIRouter(
-    prefix="/account/webhooks", dependencies=[requires_role_for("WebhookService/ConfirmEndpointChange")]
+    prefix="/account/webhooks", dependencies=[requires_role_for(webhook_pb2.ConfirmEndpointChangeRequest)]
 )
 
 
@@ -87,7 +87,7 @@ async def _reveal_secret(
     )
     context: dict[str, Any] = {"is_new": new is not None}
     try:
-        await session.call(console, lambda gateway: gateway.webhooks.ConfirmEndpointChange, confirmation)
+        await session.call(console, confirmation)
     except Unauthenticated:
         raise
     except ClientError as error:

@@ -201,7 +201,7 @@ async def activity(request: Request, console: CurrentConsole) -> Response:
         return Response(status_code=to_problem(error).status)
 
 
-@_routes.post("", dependencies=[requires_role_for("CheckoutService/Approve")])
+@_routes.post("", dependencies=[requires_role_for(pb.ApproveRequest)])
 async def approve(
     request: Request,
     console: CurrentConsole,
@@ -380,7 +380,7 @@ async def _show_to_customer(
 
 async def _read_view(console: Console, session: Session, link: Link) -> pb.GetOwnCheckoutResponse:
     query = pb.GetOwnCheckoutRequest(link=link.secret, transfer=link.transfer)
-    return await session.call(console, lambda gateway: gateway.checkout.GetOwnCheckout, query, _TIMEOUT_S)
+    return await session.call(console, query, _TIMEOUT_S)
 
 
 async def _follow_retries(
@@ -435,7 +435,7 @@ async def _show_state(
             # As in the wallet, a stall or a cashier has no Top up.
             needs_money = answer.failure == "insufficient_funds" and not session.merchant_name
             query = payment_pb2.GetBalanceRequest(include_top_up_instructions=needs_money)
-            found = await session.call(console, lambda gateway: gateway.payments.GetBalance, query)
+            found = await session.call(console, query)
             funds, duplicate = Balances.from_proto(found), answer.duplicate
             context = {
                 "can_top_up": bool(found.top_up_instructions),
@@ -456,7 +456,7 @@ async def _show_state(
 
 async def _read_funds(console: Console, session: Session, timeout_s: float | None = None) -> Balances:
     query = payment_pb2.GetBalanceRequest()
-    response = await session.call(console, lambda gateway: gateway.payments.GetBalance, query, timeout_s)
+    response = await session.call(console, query, timeout_s)
     return Balances.from_proto(response)
 
 
@@ -491,7 +491,7 @@ async def _send(
     """
     request.state.has_approved = True
     try:
-        response = await session.call(console, lambda gateway: gateway.checkout.Approve, order, _TIMEOUT_S)
+        response = await session.call(console, order, _TIMEOUT_S)
         if response.HasField("duplicate"):
             return Answer(Result.DUPLICATE, duplicate=response.duplicate)
         require_known_outcome(response.payment.outcome)
@@ -529,9 +529,7 @@ async def read_checkout(request: Request, console: Console, link: Link) -> pb.Ge
     if cached := console.merchants.get(link.payee):
         return cached
     query = pb.GetCheckoutRequest(link=link.secret, transfer=link.transfer)
-    response = await call_as_visitor(
-        request, console, lambda gateway: gateway.checkout.GetCheckout, query, _TIMEOUT_S
-    )
+    response = await call_as_visitor(request, console, query, _TIMEOUT_S)
     if link.is_transfer and response.checkout.merchant_name:
         console.merchants[link.payee] = response
     return response

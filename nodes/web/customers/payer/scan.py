@@ -7,6 +7,7 @@ decoder of their own, and the package qr-scanner starts a worker in a way that t
 
 from fastapi import APIRouter, Request, Response
 
+from interbank.v1 import checkout_pb2
 from nodes.web.base.links import ACCOUNT_CODE, REQUEST_CODE
 from nodes.web.base.pages import page
 from nodes.web.base.sessions import CurrentSession, requires_role_for
@@ -14,7 +15,7 @@ from nodes.web.base.sessions import CurrentSession, requires_role_for
 router = APIRouter()
 
 
-@router.get("/scan", dependencies=[requires_role_for("CheckoutService/Approve")])
+@router.get("/scan", dependencies=[requires_role_for(checkout_pb2.ApproveRequest)])
 async def show(request: Request, session: CurrentSession) -> Response:
     """Show the scanner. A cashier's opens only an account's code, because her float pays no requests."""
     request.state.uses_camera = True

@@ -8,6 +8,7 @@ from fastapi import APIRouter, Request, Response
 from interbank import ClientError, NotFound
 from interbank.models import new_payment_id
 from interbank.names import split_account
+from interbank.v1 import checkout_pb2
 from nodes.web.base.cookies import APPROVAL_PATH
 from nodes.web.base.links import SEND_PATH, Link
 from nodes.web.base.pages import page, redirect
@@ -18,7 +19,7 @@ from nodes.web.customers.payer.approval import read_checkout
 router = APIRouter()
 
 
-@router.get("/send", dependencies=[requires_role_for("CheckoutService/Approve")])
+@router.get("/send", dependencies=[requires_role_for(checkout_pb2.ApproveRequest)])
 async def ask_for_recipient(request: Request, console: CurrentConsole, payee: str = "") -> Response:
     """Ask for the recipient's account, and lead to the approval page once it is well-formed."""
     account = unquote(payee.removeprefix(console.config.link("/to/")))  # A barcode scanner types the whole link.

@@ -120,7 +120,7 @@ async def account(
 async def _may_have_mandates(console: Console, session: Session) -> bool:
     with suppress(Unavailable, OutcomeUnknown, ResourceExhausted):
         query = checkout_pb2.ListMandatesRequest(page_size=1)
-        return bool((await session.call(console, lambda gateway: gateway.checkout.ListMandates, query)).mandates)
+        return bool((await session.call(console, query)).mandates)
     return True
 
 
@@ -141,14 +141,12 @@ async def account_live(
 
 
 async def _read_activity(console: Console, session: Session, search: _History) -> dict[str, Any]:
-    options: dict[str, Any] = {"metadata": session.metadata, "timeout": deadlines.call_s}
     where = search.to_filter(ZoneInfo(console.config.time_zone))
     query = pb.ListPaymentsRequest(page_token=search.after, user=search.user, filter=where)
     query.include_merchant_names = query.include_person_names = True
     owner = pb.GetBalanceRequest(user=search.user, include_display_name=True, include_top_up_instructions=True)
-    with console.gateway.connect() as gateway:
-        balances = await gateway.payments.GetBalance(owner, **options)
-        history = await gateway.payments.ListPayments(query, **options)
+    balances = await session.call(console, owner)
+    history = await session.call(console, query)
     return {
         "user": search.user,
         "search": search,
@@ -181,7 +179,7 @@ class _Order(BaseModel):
         return bool(self.amount) and self.action != "void"
 
 
-@router.post("/transactions", dependencies=[requires_role_for("PaymentService/Refund")])
+@router.post("/transactions", dependencies=[requires_role_for(pb.RefundRequest)])
 async def transact(
     request: Request, console: CurrentConsole, session: CurrentSession, order: Annotated[_Order, Form()]
 ) -> Response:
@@ -214,17 +212,14 @@ async def _send(
     console: Console, session: Session, order: _Order
 ) -> pb.RefundResponse | pb.CaptureResponse | pb.VoidResponse:
     """Return the gateway's response. Raises `ClientError`."""
-    options: dict[str, Any] = {"metadata": session.metadata, "timeout": deadlines.attempt_s}
     key, currency = order.payment_id, console.config.currency
-    with console.gateway.connect() as gateway:
-        method: Any = order.action.title()
-        amount = (None, read_amount(order.amount, currency), currency) if order.has_amount else (None, None, "")
-        message = follow_on_request(method, (order.original_id, ""), key, order.memo, amount).message
-        if isinstance(message, pb.RefundRequest):
-            message.warns_of_duplicate, message.duplicate_id = True, order.duplicate_id
-        response: pb.RefundResponse | pb.CaptureResponse | pb.VoidResponse
-        response = await getattr(gateway.payments, method)(message, **options)
-    return response
+    method: Any = order.action.title()
+    amount = (None, read_amount(order.amount, currency), currency) if order.has_amount else (None, None, "")
+    message = follow_on_request(method, (order.original_id, ""), key, order.memo, amount).message
+    if isinstance(message, pb.RefundRequest):
+        message.warns_of_duplicate, message.duplicate_id = True, order.duplicate_id
+    assert isinstance(message, pb.RefundRequest | pb.CaptureRequest | pb.VoidRequest)
+    return await session.call(console, message, deadlines.attempt_s)
 
 
 @router.get("/payments/{transaction_id}/actions")
@@ -235,8 +230,7 @@ async def payment_actions(
     if session.role != "customer":
         return Response()
     query = lookup_request(transaction_id)
-    with console.gateway.connect() as gateway:
-        found = await gateway.payments.GetPayment(query, metadata=session.metadata, timeout=deadlines.call_s)
+    found = await session.call(console, query)
     payment = PaymentView.from_proto(found.payment)
     return page(request, "account_actions.html.j2", payment=payment, payment_id=new_payment_id())
 
@@ -270,7 +264,7 @@ async def statement(
     query = statements_request(first, last, bank=period.bank, user=period.user)
     query.movement_limit = _STATEMENT_ROWS_MAX if period.output == "html" else 0
     query.include_person_names = period.output == "html"
-    parts = read_parts(console.gateway.connect, query, session.metadata)
+    parts = read_parts(console.gateway, query, session.metadata)
     name = "-".join(filter(None, ("statement", period.bank, first, last)))
     headers = {"Content-Disposition": f'attachment; filename="{name}.{period.output}"'}
     context: dict[str, Any] = {"first": first, "last": last, "user": period.user, "dialect": period.dialect}

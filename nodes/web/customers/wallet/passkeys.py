@@ -52,15 +52,11 @@ async def verify_login(
     try:
         if not (credential := request.headers.get(PASSKEY_CREDENTIAL_KEY)):
             query = pb.BeginPasskeyLoginRequest(origin=request.headers.get("origin", ""), approval=approval)
-            begun = await call_as_visitor(
-                request, console, lambda gateway: gateway.passkeys.BeginPasskeyLogin, query
-            )
+            begun = await call_as_visitor(request, console, query)
             raise PasskeyPrompt("get", begun.challenge.options)
         scope = login_scope(console, target, opens_wallet=asks_for_wallet(request))
         login = pb.CompletePasskeyLoginRequest(credential=credential, scope=scope, approval=approval)
-        return await call_as_visitor(
-            request, console, lambda gateway: gateway.passkeys.CompletePasskeyLogin, login
-        )
+        return await call_as_visitor(request, console, login)
     except (Rejected, ResourceExhausted, Unauthenticated) as error:
         return localize(error).to_response()
     except ClientError:  # Its message may have an internal address.
@@ -90,13 +86,13 @@ async def add_passkey(  # noqa: PLR0913
         origin = request.headers.get("origin", "")
         query = pb.BeginPasskeyRegistrationRequest(origin=origin, password=password, name=name)
         try:
-            begun = await session.call(console, lambda gateway: gateway.passkeys.BeginPasskeyRegistration, query)
+            begun = await session.call(console, query)
         except Rejected as error:
             return localize(error).to_response()
         raise PasskeyPrompt("create", begun.options)
     order = pb.AddPasskeyRequest(credential=x_passkey_created, name=name)
     try:
-        added = await session.call(console, lambda gateway: gateway.passkeys.AddPasskey, order)
+        added = await session.call(console, order)
     except ClientError as error:
         if not error.may_have_moved:
             raise
@@ -115,7 +111,7 @@ async def rename_passkey(
 ) -> Response:
     """Rename one of the user's passkeys."""
     order = pb.RenamePasskeyRequest(id=passkey_id, name=name)
-    await session.call(console, lambda gateway: gateway.passkeys.RenamePasskey, order)
+    await session.call(console, order)
     return load_page(_SECURITY)
 
 
@@ -123,6 +119,6 @@ async def rename_passkey(
 async def remove_passkey(console: CurrentConsole, session: CurrentSession, passkey_id: str) -> Response:
     """Remove one of the user's passkeys. This ends the current session, so the login page is shown next."""
     order = pb.RemovePasskeyRequest(id=passkey_id)
-    await session.call(console, lambda gateway: gateway.passkeys.RemovePasskey, order)
+    await session.call(console, order)
     session.has_ended = True
     return load_page(f"/login?next={_SECURITY}&removed=passkey")

@@ -70,7 +70,7 @@ def reversible_minor(payment: payment_pb2.Payment) -> int:
 async def _trace(console: Console, session: Session, name: str) -> Sequence[operator_pb2.PaymentTrace]:
     """Return the transactions with an id that the session may see, of which there is at least one."""
     request = operator_pb2.TracePaymentRequest(payment_id=name)
-    return (await session.call(console, lambda gateway: gateway.operator.TracePayment, request)).traces
+    return (await session.call(console, request)).traces
 
 
 async def _describe(console: Console, session: Session, trace: operator_pb2.PaymentTrace) -> dict[str, Any]:
@@ -108,7 +108,7 @@ async def _name_parties(console: Console, session: Session, payment: payment_pb2
     for account in {payment.payer_account, payment.payee_account}:
         if owner := account.partition("@")[0]:  # A bank's own account has none.
             query = admin_pb2.ListUsersRequest(prefix=owner, page_size=1)
-            listed = await session.call(console, lambda gateway: gateway.admin.ListUsers, query)
+            listed = await session.call(console, query)
             if listed.users and (user := listed.users[0]).name == owner:
                 names[account] = user.merchant.name or user.display_name
     return names
@@ -123,7 +123,7 @@ async def _read_own_request(
         return None
     query = checkout_pb2.GetPaymentRequestRequest(request_id=transaction_id)
     try:
-        found = await session.call(console, lambda gateway: gateway.checkout.GetPaymentRequest, query)
+        found = await session.call(console, query)
     except NotFound:  # A recovery can lose a request and keep its payment.
         return None
     return found.payment_request

@@ -28,12 +28,12 @@ _STATES = {
 }
 _OTHER_STATE = N_("The staff are checking this payout")
 
-router = APIRouter(prefix="/account/payout", dependencies=[requires_role_for("PayoutService/RequestPayout")])
+router = APIRouter(prefix="/account/payout", dependencies=[requires_role_for(pb.RequestPayoutRequest)])
 
 
 async def _read_status(console: Console, session: Session) -> pb.GetPayoutStatusResponse:
     query = pb.GetPayoutStatusRequest()
-    return await session.call(console, lambda gateway: gateway.payouts.GetPayoutStatus, query)
+    return await session.call(console, query)
 
 
 async def find_status(console: Console, session: Session) -> pb.GetPayoutStatusResponse:
@@ -50,7 +50,7 @@ async def show_payouts(
     """Show the open request or the form for one, and the latest payouts. ``too_late`` follows a cancellation."""
     status = await _read_status(console, session)
     query = payment_pb2.GetBalanceRequest(include_top_up_instructions=True, include_display_name=True)
-    funds = await session.call(console, lambda gateway: gateway.payments.GetBalance, query)
+    funds = await session.call(console, query)
     # Only an account whose money the operator holds in a real account has an IBAN for top-ups.
     offered = {each.account for each in funds.top_up_instructions if each.iban}
     zone = ZoneInfo(console.config.time_zone)
@@ -86,7 +86,7 @@ async def request_payout(  # noqa: PLR0913
     """Ask for the member's balance. The gateway requires her password or her passkey."""
     order = pb.RequestPayoutRequest(iban=iban, holder=holder, bank=bank, password=password)
     try:
-        await session.call(console, lambda gateway: gateway.payouts.RequestPayout, order)
+        await session.call(console, order)
     except InvalidArgument as error:
         return page(request, "payout_answer.html.j2", 400, text=explain(error))
     return load_page(router.prefix)
@@ -96,5 +96,5 @@ async def request_payout(  # noqa: PLR0913
 async def cancel_request(console: CurrentConsole, session: CurrentSession) -> Response:
     """Withdraw the member's open request."""
     order = pb.CancelPayoutRequestRequest()
-    result = await session.call(console, lambda gateway: gateway.payouts.CancelPayoutRequest, order)
+    result = await session.call(console, order)
     return load_page(f"{router.prefix}?too_late=true" if result.is_too_late else router.prefix)

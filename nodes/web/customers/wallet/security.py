@@ -26,11 +26,9 @@ async def security(
 
     ``changed`` is true just after the user has changed their password or added their first passkey.
     """
-    listed = await session.call(console, lambda gateway: gateway.payments.ListSessions, pb.ListSessionsRequest())
+    listed = await session.call(console, pb.ListSessionsRequest())
     mandates = await _active_mandates(console, session) if changed and session.role == "customer" else []
-    own = await session.call(
-        console, lambda gateway: gateway.passkeys.ListPasskeys, passkey_pb2.ListPasskeysRequest()
-    )
+    own = await session.call(console, passkey_pb2.ListPasskeysRequest())
     api_keys = await _active_api_keys(console, session) if session.role == "customer" and not own.passkeys else []
     context = {"sessions": listed.sessions, "passkeys": own.passkeys, "api_keys": api_keys, "mandates": mandates}
     return page(request, "security.html.j2", 200, changed=changed, **context)
@@ -38,9 +36,7 @@ async def security(
 
 async def _active_api_keys(console: Console, session: Session) -> list[ApiKey]:
     """Return the API keys that would be invalidated if the user added a first passkey."""
-    listed = await session.call(
-        console, lambda gateway: gateway.api_keys.ListApiKeys, api_key_pb2.ListApiKeysRequest()
-    )
+    listed = await session.call(console, api_key_pb2.ListApiKeysRequest())
     return [key for key in map(ApiKey.from_proto, listed.api_keys) if key.status == "active"]
 
 
@@ -50,19 +46,16 @@ async def _active_mandates(console: Console, session: Session) -> list[checkout_
     This reads every page, so that an attacker cannot hide a mandate behind a page of revoked ones.
     """
     query, active = checkout_pb2.ListMandatesRequest(page_size=500, granted_only=True), []
-    while True:
-        listed = await session.call(console, lambda gateway: gateway.checkout.ListMandates, query)
+    async for listed in session.pages(console, query):
         active += [mandate for mandate in listed.mandates if mandate.status == checkout_pb2.MANDATE_STATUS_ACTIVE]
-        if not listed.next_page_token:
-            return active
-        query.page_token = listed.next_page_token
+    return active
 
 
 @router.post("/mandates/{mandate_id}/revoke")
 async def revoke_mandate(console: CurrentConsole, session: CurrentSession, mandate_id: str) -> Response:
     """Revoke one of the mandates that are listed after a password change, and return to that list."""
     order = checkout_pb2.RevokeMandateRequest(mandate_id=mandate_id)
-    await session.call(console, lambda gateway: gateway.checkout.RevokeMandate, order)
+    await session.call(console, order)
     return load_page(f"{router.prefix}?changed=true")
 
 
@@ -70,7 +63,7 @@ async def revoke_mandate(console: CurrentConsole, session: CurrentSession, manda
 async def end_session(console: CurrentConsole, session: CurrentSession, session_id: str) -> Response:
     """End one of the user's sessions, or all of them if ``session_id`` is ``all``."""
     order = pb.LogoutRequest(everywhere=True) if session_id == "all" else pb.LogoutRequest(session_id=session_id)
-    await session.call(console, lambda gateway: gateway.payments.Logout, order)
+    await session.call(console, order)
     return load_page(router.prefix)
 
 

@@ -10,14 +10,14 @@ from nodes.web.base.pages import page
 from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import CurrentConsole
 
-router = APIRouter(prefix="/account", dependencies=[requires_role_for("PaymentService/Pay")])
+router = APIRouter(prefix="/account", dependencies=[requires_role_for(pb.PayRequest)])
 
 
 @router.get("/top-up")
 async def top_up(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Show the details of a bank transfer and the operator's own words, for each account that has them."""
     query = pb.GetBalanceRequest(include_top_up_instructions=True)
-    funds = await session.call(console, lambda gateway: gateway.payments.GetBalance, query)
+    funds = await session.call(console, query)
     has_code = console.config.currency == "EUR"
     accounts = [
         {

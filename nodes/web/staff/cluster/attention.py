@@ -59,9 +59,7 @@ async def _or_unknown(check: Awaitable[list[Task]], subject: str, path: str) -> 
 
 async def _find_transfers(console: StaffConsole, session: Session) -> list[Task]:
     query = bank_statement_pb2.ListUnmatchedTransfersRequest(page_size=_TRANSFERS_MAX)
-    listed = await session.call(
-        console, lambda gateway: gateway.bank_statements.ListUnmatchedTransfers, query, _TIMEOUT_S
-    )
+    listed = await session.call(console, query, _TIMEOUT_S)
     count = len(listed.transfers)
     text = f"{'More than ' if listed.next_page_token else ''}{count} bank transfers are unmatched"
     return [Task("1 bank transfer is unmatched" if count == 1 else text, "/top-ups#unmatched")] if count else []
@@ -69,7 +67,7 @@ async def _find_transfers(console: StaffConsole, session: Session) -> list[Task]
 
 async def _find_runs(console: StaffConsole, session: Session) -> list[Task]:
     query = payout_pb2.ListPayoutRunsRequest()
-    listed = await session.call(console, lambda gateway: gateway.payouts.ListPayoutRuns, query, _TIMEOUT_S)
+    listed = await session.call(console, query, _TIMEOUT_S)
     tasks = []
     for run in listed.runs:
         if run.state == payout_pb2.PAYOUT_RUN_STATE_STARTED:
@@ -83,7 +81,7 @@ async def _find_requests(console: StaffConsole, session: Session, bank: str) -> 
     if any(node.node == bank and "own_ledger" in node.counters for node in console.monitor.nodes):
         return []  # Such a bank pays its customers by itself.
     query = payout_pb2.PreviewPayoutRunRequest(bank=bank)
-    preview = await session.call(console, lambda gateway: gateway.payouts.PreviewPayoutRun, query, _TIMEOUT_S)
+    preview = await session.call(console, query, _TIMEOUT_S)
     count, _ = payouts.sum_paid(preview.run)
     text = "1 member is" if count == 1 else f"{count:,} members are"
     return [Task(f"{text} waiting for a payout", f"/payouts/new?bank={bank}")] if count else []

@@ -55,7 +55,7 @@ async def chaos_stream(request: Request, console: CurrentStaffConsole, session: 
     return await stream_cluster(request, console, "chaos")
 
 
-@router.post("/chaos", dependencies=[requires_role_for("OperatorService/AuthorizeChaos")])
+@router.post("/chaos", dependencies=[requires_role_for(AuthorizeChaosRequest)])
 async def act(
     request: Request,
     console: CurrentStaffConsole,
@@ -78,7 +78,7 @@ async def _authorize(console: StaffConsole, session: Session, action: str = "") 
     """Ask the gateway to authorize and record an action. Only harmless actions are allowed while it is down."""
     is_harmless = action in ("", "load off") or action.startswith(("resume ", "heal "))
     request, roles = AuthorizeChaosRequest(action=action), ("operator",) if is_harmless else ()
-    await session.authorize(console, lambda gateway: gateway.operator.AuthorizeChaos, request, in_outage=roles)
+    await session.authorize(console, request, in_outage=roles)
 
 
 async def _perform(console: StaffConsole, action: str, user: str) -> tuple[str, str]:

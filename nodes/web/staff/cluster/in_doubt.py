@@ -74,7 +74,7 @@ def _to_row(listed: pb.InDoubtTransaction) -> _Row:
 async def _collect(console: Console, session: Session, payment_id: str = "") -> pb.CollectInDoubtResponse:
     query = pb.CollectInDoubtRequest(payment_id=payment_id)
     # Longer than the gateway waits for a bank that hangs, so that the others are still shown.
-    return await session.call(console, lambda gateway: gateway.operator.CollectInDoubt, query, deadlines.attempt_s)
+    return await session.call(console, query, deadlines.attempt_s)
 
 
 @router.get("")
@@ -131,7 +131,7 @@ class _Order(_Action):
     reason: str = ""
 
 
-@router.post("/{bank}/{payment_id}", dependencies=[requires_role_for("OperatorService/ResolveInDoubt")])
+@router.post("/{bank}/{payment_id}", dependencies=[requires_role_for(pb.ResolveInDoubtRequest)])
 async def act(
     request: Request,
     console: CurrentConsole,
@@ -148,18 +148,14 @@ async def act(
     try:
         if order.verb == "retry":
             retry = pb.RetryInDoubtRequest(bank=bank, payment_id=payment_id, reason=order.reason)
-            inquiry = await session.call(
-                console, lambda gateway: gateway.operator.RetryInDoubt, retry, deadlines.attempt_s
-            )
+            inquiry = await session.call(console, retry, deadlines.attempt_s)
             arguments = ["retry", bank]
         else:
             key = _to_key(payment_id, order)
             resolve = pb.ResolveInDoubtRequest(
                 bank=bank, transaction=key, commit=order.verb == "commit", reason=order.reason
             )
-            await session.call(
-                console, lambda gateway: gateway.operator.ResolveInDoubt, resolve, deadlines.attempt_s
-            )
+            await session.call(console, resolve, deadlines.attempt_s)
             options = f"--{order.verb}", "--reason", order.reason, "--by", session.user
             arguments = ["resolve", bank, format_transaction_id(key.payment_id, key.payer), *options]
     except (Unauthenticated, PermissionDenied):

@@ -43,7 +43,7 @@ class _Warning(NamedTuple):
 
 async def _authorize(console: CurrentStaffConsole, session: CurrentSession) -> None:
     request, roles = AuthorizeOverviewRequest(), ("operator", "auditor")
-    await session.authorize(console, lambda gateway: gateway.operator.AuthorizeOverview, request, in_outage=roles)
+    await session.authorize(console, request, in_outage=roles)
 
 
 router = APIRouter(dependencies=[Depends(_authorize)])
@@ -64,7 +64,7 @@ async def figures_stream(request: Request, console: CurrentStaffConsole, session
         nonlocal due_s
         due_s = time.monotonic() + _FIGURES_INTERVAL_S
         try:
-            figures = await session.call(console, lambda gateway: gateway.operator.GetFigures, GetFiguresRequest())
+            figures = await session.call(console, GetFiguresRequest())
             missing = "Still counting"
             if len(figures.days) <= 1:  # The gateway counts only while it is being asked.
                 due_s = 0.0

@@ -29,13 +29,13 @@ _PAGE = "member_import.html.j2"
 router = APIRouter(prefix="/users/_import")
 
 
-@router.get("/file", dependencies=[requires_role_for("AdminService/PreviewUserImport")])
+@router.get("/file", dependencies=[requires_role_for(pb.PreviewUserImportRequest)])
 async def ask_for_members(request: Request) -> Response:
     """Show the form that takes a file of members."""
     return page(request, _PAGE)
 
 
-@router.post("/file", dependencies=[requires_role_for("AdminService/ImportUsers")])
+@router.post("/file", dependencies=[requires_role_for(pb.ImportUsersRequest)])
 async def preview_members(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Show every error in an uploaded file, or else the form that imports it."""
     upload, currency = (await request.form()).get("file"), console.config.currency
@@ -47,7 +47,7 @@ async def preview_members(request: Request, console: CurrentConsole, session: Cu
             raise InvalidArgument("the file is too large: split it into files of 5,000 members")
         if rows or not errors:
             timeout_s = deadlines.slow_call_s
-            found = await session.call(console, lambda gateway: gateway.admin.PreviewUserImport, query, timeout_s)
+            found = await session.call(console, query, timeout_s)
             verdicts = [*found.verdicts]
     except InvalidArgument as error:
         return page(request, _PAGE, 400, error=error.message)
@@ -58,7 +58,7 @@ async def preview_members(request: Request, console: CurrentConsole, session: Cu
     return page(request, _PAGE, summary=summarize_import(query.members, verdicts, currency), members=packed)
 
 
-@router.post("/order", dependencies=[requires_role_for("AdminService/ImportUsers")])
+@router.post("/order", dependencies=[requires_role_for(pb.ImportUsersRequest)])
 async def import_members(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Import the members of a preview, or propose that."""
     # As a parameter, the form would be read before the session has raised the limit on the size of the body.
@@ -73,7 +73,7 @@ async def import_members(request: Request, console: CurrentConsole, session: Cur
             raise InvalidArgument("the form is incomplete: upload the file again") from None
         timeout_s = deadlines.slow_call_s
         wanted = pb.ImportUsersRequest(members=members, reason=reason, operator_password=password)
-        report = await session.call(console, lambda gateway: gateway.admin.ImportUsers, wanted, timeout_s)
+        report = await session.call(console, wanted, timeout_s)
         summary = summarize_import(members, report.verdicts, console.config.currency)
         return receipt(request, "member_import_done.html.j2", groups=summary.groups)
 

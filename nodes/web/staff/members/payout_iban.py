@@ -25,7 +25,7 @@ class _Order(BaseModel):
     removes: bool = False
 
 
-@router.post("/{name}/iban", dependencies=[requires_role_for("PayoutService/SetPayoutDestination")])
+@router.post("/{name}/iban", dependencies=[requires_role_for(pb.SetPayoutDestinationRequest)])
 async def set_iban(
     request: Request,
     console: CurrentConsole,
@@ -41,7 +41,7 @@ async def set_iban(
         change.iban, change.holder, change.bank = order.iban, order.holder, order.bank
         change.operator_password = order.operator_password.get_secret_value()
     try:
-        await session.call(console, lambda gateway: gateway.payouts.SetPayoutDestination, change)
+        await session.call(console, change)
     except (Unauthenticated, PermissionDenied):
         raise
     except ClientError as error:

@@ -58,13 +58,13 @@ class _Departure(_Order):
     holder: str = ""
 
 
-@router.get("/_new/merchant", dependencies=[requires_role_for("AdminService/ListUsers")])
+@router.get("/_new/merchant", dependencies=[requires_role_for(pb.ListUsersRequest)])
 async def show_addition(request: Request, kind: _Kind = "stall") -> Response:
     """Show the form that adds a stall or a cashier."""
     return page(request, "user_tasks_add.html.j2", kind=kind, key=uuid4().hex)
 
 
-@router.post("/_new/merchant", dependencies=[requires_role_for("AdminService/AddUser")])
+@router.post("/_new/merchant", dependencies=[requires_role_for(pb.AddUserRequest)])
 async def add_merchant(
     request: Request, console: CurrentConsole, session: CurrentSession, order: Annotated[_NewMerchant, Form()]
 ) -> Response:
@@ -89,7 +89,7 @@ async def add_merchant(
             idempotency_key=order.idempotency_key,
             operator_password=order.operator_password.get_secret_value(),
         )
-        added = await session.call(console, lambda gateway: gateway.admin.AddUser, addition, deadlines.slow_call_s)
+        added = await session.call(console, addition, deadlines.slow_call_s)
         return receipt(request, "user_tasks_receipt.html.j2", done="Added", user=added.user, report=added)
 
     return await answer_task(request, add(), order.name)
@@ -104,7 +104,7 @@ async def show_replacement(
     return page(request, "user_tasks_replace.html.j2", user=user, key=uuid4().hex)
 
 
-@router.post("/{name}/lost-phone", dependencies=[requires_role_for("AdminService/SecureUser")])
+@router.post("/{name}/lost-phone", dependencies=[requires_role_for(pb.SecureUserRequest)])
 async def replace_login(
     request: Request,
     console: CurrentConsole,
@@ -123,7 +123,7 @@ async def replace_login(
             operator_password=order.operator_password.get_secret_value(),
         )
         timeout_s = deadlines.slow_call_s
-        report = await session.call(console, lambda gateway: gateway.admin.SecureUser, securing, timeout_s)
+        report = await session.call(console, securing, timeout_s)
         done = "Replaced the login of"
         return receipt(request, "user_tasks_receipt.html.j2", done=done, user=report.user, report=report)
 
@@ -136,13 +136,13 @@ async def show_departure(
 ) -> Response:
     """Show a member's balances, in the form that withdraws them."""
     user, query = await _require_user(console, session, name), account_pb2.ListAccountsRequest(user=name)
-    listed = await session.call(console, lambda gateway: gateway.accounts.ListAccounts, query)
+    listed = await session.call(console, query)
     balances = [balance for balance in listed.accounts if balance.status != payment_pb2.ACCOUNT_STATUS_CLOSED]
     context = {"user": user, "balances": balances, "unavailable": listed.unavailable_banks, "key": uuid4().hex}
     return page(request, "user_tasks_leave.html.j2", 200, **context)
 
 
-@router.post("/{name}/leave", dependencies=[requires_role_for("AdminService/OffboardUser")])
+@router.post("/{name}/leave", dependencies=[requires_role_for(pb.OffboardUserRequest)])
 async def offboard(
     request: Request,
     console: CurrentConsole,
@@ -161,19 +161,19 @@ async def offboard(
         for bank, amount_minor in zip(order.bank, order.amount_minor, strict=True):
             departure.balances.add(bank=bank, amount_minor=amount_minor)
         timeout_s = deadlines.slow_call_s
-        left = await session.call(console, lambda gateway: gateway.admin.OffboardUser, departure, timeout_s)
+        left = await session.call(console, departure, timeout_s)
         return load_page(f"/users/{left.user.name}")
 
     return await answer_task(request, leave(), name)
 
 
-@router.get("/_leave/list", dependencies=[requires_role_for("AdminService/PreviewOffboarding")])
+@router.get("/_leave/list", dependencies=[requires_role_for(pb.PreviewOffboardingRequest)])
 async def ask_for_leavers(request: Request) -> Response:
     """Show the form that takes a list of members who leave."""
     return page(request, "user_tasks_leavers.html.j2", text="")
 
 
-@router.post("/_leave/list", dependencies=[requires_role_for("AdminService/OffboardUsers")])
+@router.post("/_leave/list", dependencies=[requires_role_for(pb.OffboardUsersRequest)])
 async def preview_leavers(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Show the balances of the members in a pasted or uploaded list, in the form that lets them leave."""
     form = await request.form()
@@ -184,7 +184,7 @@ async def preview_leavers(request: Request, console: CurrentConsole, session: Cu
             raise InvalidArgument("paste a list or choose a file, but not both")
         query = pb.PreviewOffboardingRequest(leavers=read_leavers(content or text.encode()))
         timeout_s = deadlines.slow_call_s
-        preview = await session.call(console, lambda gateway: gateway.admin.PreviewOffboarding, query, timeout_s)
+        preview = await session.call(console, query, timeout_s)
     except (InvalidArgument, UnreadableList) as error:
         message = error.message if isinstance(error, InvalidArgument) else str(error)
         return page(request, "user_tasks_leavers.html.j2", 400, text=text, error=message)
@@ -193,7 +193,7 @@ async def preview_leavers(request: Request, console: CurrentConsole, session: Cu
     return page(request, "user_tasks_leavers.html.j2", 200, **context)
 
 
-@router.post("/_leave/order", dependencies=[requires_role_for("AdminService/OffboardUsers")])
+@router.post("/_leave/order", dependencies=[requires_role_for(pb.OffboardUsersRequest)])
 async def offboard_leavers(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Let the members of a preview leave, and list those who have been left out."""
     # As a parameter, the form would be read before the session has raised the limit on the size of the body.
@@ -211,7 +211,7 @@ async def offboard_leavers(request: Request, console: CurrentConsole, session: C
             operator_password=str(form.get("operator_password", "")),
         )
         timeout_s = deadlines.slow_call_s
-        report = await session.call(console, lambda gateway: gateway.admin.OffboardUsers, departures, timeout_s)
+        report = await session.call(console, departures, timeout_s)
         count = len(leavers) - len(report.left_out)
         return receipt(request, "user_tasks_left.html.j2", count=count, left_out=report.left_out)
 

@@ -50,21 +50,21 @@ async def list_users(
     text = user if bank in console.config.banks else q  # Otherwise it may be part of an email address.
     query = pb.ListUsersRequest(search=text, page_size=_PAGE_SIZE, page_token=after)
     try:
-        listed = await session.call(console, lambda gateway: gateway.admin.ListUsers, query)
+        listed = await session.call(console, query)
     except InvalidArgument as error:
         return page(request, "users.html.j2", 400, q=q, error=error.message)
     next_query = listed.next_page_token and urlencode({"q": q, "after": listed.next_page_token})
     shown: dict[str, Any] = {"q": q, "after": after, "users": listed.users, "next_query": next_query}
     if console.config.has_mail and not (q or after):
         rejected = pb.ListUsersRequest(only_rejected=True)
-        shown["rejected"] = await session.call(console, lambda gateway: gateway.admin.ListUsers, rejected)
+        shown["rejected"] = await session.call(console, rejected)
     return page(request, "users.html.j2", 200, **shown)
 
 
 async def find_user(console: Console, session: Session, name: str) -> pb.User | None:
     """Return the user who has exactly this login name, if any. Raises `ClientError`."""
     query = pb.ListUsersRequest(prefix=name, page_size=1)
-    listed = await session.call(console, lambda gateway: gateway.admin.ListUsers, query)
+    listed = await session.call(console, query)
     return next((user for user in listed.users if user.name == name), None)
 
 
@@ -188,7 +188,7 @@ class _Shown(_Change):
 async def _load_payouts(console: Console, session: Session, name: str) -> list[tuple[str, payout_pb2.Payout]]:
     """Return the latest payouts whose money has left a user's wallet, each with the name of its state."""
     query = payout_pb2.ListPayoutsRequest(user=name)
-    listed = await session.call(console, lambda gateway: gateway.payouts.ListPayouts, query)
+    listed = await session.call(console, query)
     moved = [it for it in listed.payouts if it.withdrawal_id and not it.replaced_by]
     moved.sort(key=lambda payout: payout.withdrawn_at.seconds, reverse=True)
     states = (payout_pb2.PayoutState.Name(it.state).removeprefix("PAYOUT_STATE_") for it in moved)
@@ -209,14 +209,14 @@ async def show_user(
     if (user := await find_user(console, session, name)) is None:
         raise NotFound("there is no such user")
     query = api_key_pb2.ListUserApiKeysRequest(user=name)
-    listed = await session.call(console, lambda gateway: gateway.api_key_admin.ListUserApiKeys, query)
+    listed = await session.call(console, query)
     shown: dict[str, Any] = {"user": user, "change": change, "keys": [*map(ApiKey.from_proto, listed.api_keys)]}
     mandates = pb.ListUserMandatesRequest(user=name, page_size=_PAGE_SIZE, page_token=change.after)
-    shown["listed"] = await session.call(console, lambda gateway: gateway.admin.ListUserMandates, mandates)
+    shown["listed"] = await session.call(console, mandates)
     if not change.verb:
         shown |= await load_money(console, session, user)
         owner = payout_pb2.GetPayoutDestinationRequest(user=name)
-        found = await session.call(console, lambda gateway: gateway.payouts.GetPayoutDestination, owner)
+        found = await session.call(console, owner)
         shown["destination"] = found.destination
         shown["payouts"] = await _load_payouts(console, session, name)
     try:
@@ -238,7 +238,7 @@ class _Order(_Change):
     contact: str = ""
 
 
-@router.post("/{name}", dependencies=[requires_role_for("AdminService/ChangeUser")])
+@router.post("/{name}", dependencies=[requires_role_for(pb.ChangeUserRequest)])
 async def change_user(
     request: Request,
     console: CurrentConsole,
@@ -258,13 +258,13 @@ async def change_user(
         report: pb.AddUserResponse | pb.SecureUserResponse | pb.ChangeUserResponse
         if order.verb == "secure":
             securing, timeout_s = pb.SecureUserRequest(**fields), deadlines.slow_call_s
-            report = await session.call(console, lambda gateway: gateway.admin.SecureUser, securing, timeout_s)
+            report = await session.call(console, securing, timeout_s)
         elif order.verb == "add":
             addition = pb.AddUserRequest(**fields, operator_password=order.operator_password.get_secret_value())
-            report = await session.call(console, lambda gateway: gateway.admin.AddUser, addition)
+            report = await session.call(console, addition)
         else:
             change = pb.ChangeUserRequest(**fields, operator_password=order.operator_password.get_secret_value())
-            report = await session.call(console, lambda gateway: gateway.admin.ChangeUser, change)
+            report = await session.call(console, change)
     except (Unauthenticated, PermissionDenied):
         raise
     except ClientError as error:
@@ -351,7 +351,7 @@ async def revoke_api_key(
 ) -> Response:
     """Revoke a key of any user, as an operator."""
     order = api_key_pb2.RevokeUserApiKeyRequest(user=name, id=key_id, reason=reason)
-    await session.call(console, lambda gateway: gateway.api_key_admin.RevokeUserApiKey, order)
+    await session.call(console, order)
     command = shlex.join(
         ["./cluster", "user", "revoke-key", name, key_id, "--reason", reason, "--by", session.user]
     )
@@ -369,7 +369,7 @@ async def revoke_mandate(
 ) -> Response:
     """Revoke a mandate of any user, as an operator."""
     order = pb.RevokeUserMandateRequest(user=name, mandate_id=mandate_id, reason=reason)
-    await session.call(console, lambda gateway: gateway.admin.RevokeUserMandate, order)
+    await session.call(console, order)
     command = shlex.join(
         ["./cluster", "user", "revoke-mandate", name, mandate_id, "--reason", reason, "--by", session.user]
     )

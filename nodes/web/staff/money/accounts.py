@@ -67,9 +67,7 @@ async def list_accounts(
     if not search.status:  # The size counts the accounts examined, of which few may have the status.
         query.page_size = _PAGE_SIZE
     try:
-        listed = await session.call(
-            console, lambda gateway: gateway.accounts.ListAccounts, query, deadlines.slow_call_s
-        )
+        listed = await session.call(console, query, deadlines.slow_call_s)
     except InvalidArgument as error:
         return page(request, "accounts.html.j2", 400, search=search, error=error.message)
     return page(
@@ -91,18 +89,12 @@ async def export_accounts(
 
     async def pages() -> RowPages:
         query = search.to_request()
-        while True:
-            listed = await session.call(
-                console, lambda gateway: gateway.accounts.ListAccounts, query, deadlines.slow_call_s
-            )
+        async for listed in session.pages(console, query, deadlines.slow_call_s):
             if listed.unavailable_banks:
                 raise Unavailable(
                     f"{listed.unavailable_banks[0]} is unavailable; retry later, or select another bank"
                 )
             yield (_to_row(Balance.from_proto(each)) for each in listed.accounts)
-            if not listed.next_page_token:
-                return
-            query.page_token = listed.next_page_token
 
     return await download_csv("accounts", _COLUMNS, pages(), search.dialect)
 
@@ -146,7 +138,7 @@ async def show_account(
     """Show an account. If the query selects a change, also explain its effect and show the form to confirm it."""
     user, _, bank = account.partition("@")
     query = pb.ListAccountsRequest(user=user, bank=bank, page_size=1)
-    listed = await session.call(console, lambda gateway: gateway.accounts.ListAccounts, query)
+    listed = await session.call(console, query)
     if listed.unavailable_banks:
         raise Unavailable(f"{listed.unavailable_banks[0]} is unavailable, so this account cannot be shown")
     balance = next((Balance.from_proto(each) for each in listed.accounts if each.account == account), None)
@@ -174,7 +166,7 @@ class _Order(_Change):
     is_cash: bool = False
 
 
-@router.post("/{account}", dependencies=[requires_role_for("AccountService/ChangeAccount")])
+@router.post("/{account}", dependencies=[requires_role_for(pb.ChangeAccountRequest)])
 async def change_account(
     request: Request,
     console: CurrentConsole,
@@ -197,9 +189,7 @@ async def change_account(
             memo=order.reason,
             is_cash=order.is_cash,
         )
-        response = await session.call(
-            console, lambda gateway: gateway.accounts.ChangeAccount, change, deadlines.attempt_s
-        )
+        response = await session.call(console, change, deadlines.attempt_s)
         result = TransactionResult.from_proto(response.payment)
     except (Unauthenticated, PermissionDenied):
         raise

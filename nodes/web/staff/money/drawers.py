@@ -10,6 +10,7 @@ from interbank import ClientError, NotFound, PermissionDenied, Unauthenticated, 
 from interbank.deadlines import deadlines
 from interbank.models import new_payment_id
 from interbank.money import PAYMENT_MAX, format_amount
+from interbank.v1 import account_pb2
 from interbank.v1 import cash_pb2 as pb
 from interbank.v1.payment_pb2 import Payment
 from nodes.http_server.problems import to_problem
@@ -18,14 +19,14 @@ from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import CurrentConsole
 from nodes.web.staff.money.accounts import parse_positive_amount
 
-router = APIRouter(prefix="/drawers", dependencies=[requires_role_for("AccountService/ListAccounts")])
+router = APIRouter(prefix="/drawers", dependencies=[requires_role_for(account_pb2.ListAccountsRequest)])
 
 
 @router.get("")
 async def list_drawers(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Show the drawers of all cashiers."""
     query = pb.ListDrawersRequest()
-    listed = await session.call(console, lambda gateway: gateway.cash.ListDrawers, query, deadlines.slow_call_s)
+    listed = await session.call(console, query, deadlines.slow_call_s)
     return page(request, "drawers.html.j2", listed=listed)
 
 
@@ -35,9 +36,7 @@ async def show_drawer(
 ) -> Response:
     """Show a drawer, with the form that records a hand-in or, with ``resize``, the form that changes the float."""
     user, _, bank = account.partition("@")
-    listed = await session.call(
-        console, lambda gateway: gateway.cash.ListDrawers, pb.ListDrawersRequest(user=user)
-    )
+    listed = await session.call(console, pb.ListDrawersRequest(user=user))
     if bank in listed.unavailable_banks:
         raise Unavailable(f"{bank} is unavailable, so this drawer cannot be shown")
     if (drawer := next((drawer for drawer in listed.drawers if drawer.account == account), None)) is None:
@@ -63,7 +62,7 @@ class _Resizing(_Order):
     previous_minor: Annotated[int, Field(ge=0, le=PAYMENT_MAX)] = 0
 
 
-@router.post("/{account}", dependencies=[requires_role_for("CashService/HandInCash")])
+@router.post("/{account}", dependencies=[requires_role_for(pb.HandInCashRequest)])
 async def hand_in(
     request: Request,
     console: CurrentConsole,
@@ -77,13 +76,13 @@ async def hand_in(
         amount_minor = parse_positive_amount(order.amount, console.config.currency)
         change = pb.HandInCashRequest(account=account, previous_id=order.previous_id, reason=order.reason)
         change.amount_minor = -amount_minor if order.is_to_cashier else amount_minor
-        done = await session.call(console, lambda gateway: gateway.cash.HandInCash, change, deadlines.attempt_s)
+        done = await session.call(console, change, deadlines.attempt_s)
         return done.payment
 
     return await _answer(request, send(), order, account, "Recorded the cash of")
 
 
-@router.post("/{account}/float", dependencies=[requires_role_for("CashService/ResizeFloat")])
+@router.post("/{account}/float", dependencies=[requires_role_for(pb.ResizeFloatRequest)])
 async def resize_float(
     request: Request,
     console: CurrentConsole,
@@ -101,7 +100,7 @@ async def resize_float(
             float_minor=parse_positive_amount(order.amount, console.config.currency),
             reason=order.reason,
         )
-        done = await session.call(console, lambda gateway: gateway.cash.ResizeFloat, change, deadlines.attempt_s)
+        done = await session.call(console, change, deadlines.attempt_s)
         return done.payment
 
     return await _answer(request, send(), order, account, "Changed the float of")

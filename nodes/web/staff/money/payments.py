@@ -199,9 +199,7 @@ async def _search(
     with suppress(ValueError):
         conditions.append({"payment_id": id_from_name(search.q)})
     requests = [operator_pb2.SearchPaymentsRequest(**filters | each) for each in conditions]
-    pages = [
-        await session.call(console, lambda gateway: gateway.operator.SearchPayments, each) for each in requests
-    ]
+    pages = [await session.call(console, each) for each in requests]
     next_before, back_to_us = max(((each.next_before, each.searched_back_to_us) for each in pages), default=(0, 0))
     back_to = datetime.fromtimestamp(back_to_us // 1_000_000, UTC) if back_to_us else None
     found = {it.sequence: it for each in pages for it in each.payments}

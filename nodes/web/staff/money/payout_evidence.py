@@ -44,7 +44,7 @@ async def show_evidence(
     return page(request, "payouts_evidence.html.j2", 200, evidence_words=evidence_words, **context, **WORDS)
 
 
-@router.post("", dependencies=[requires_role_for("PayoutService/ResolveDebits")])
+@router.post("", dependencies=[requires_role_for(pb.ResolveDebitsRequest)])
 async def resolve_debits(
     request: Request,
     console: CurrentConsole,
@@ -66,7 +66,7 @@ async def resolve_debits(
                 order.payout_ids.extend(payout.id for payout in evidence_words.list_rescued(found))
         if not order.entry_ids:
             raise InvalidArgument("tick at least one entry")
-        await session.call(console, lambda gateway: gateway.payouts.ResolveDebits, order, deadlines.slow_call_s)
+        await session.call(console, order, deadlines.slow_call_s)
         return load_page("/payouts")
 
     return await answer_in_form(request, resolve())

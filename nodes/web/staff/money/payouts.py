@@ -63,39 +63,30 @@ def _needs_attention(payout: pb.Payout) -> bool:
 
 async def _list_payouts(console: Console, session: Session, query: pb.ListPayoutsRequest) -> list[pb.Payout]:
     payouts: list[pb.Payout] = []
-    while True:
-        listed = await session.call(
-            console, lambda gateway: gateway.payouts.ListPayouts, query, deadlines.slow_call_s
-        )
+    async for listed in session.pages(console, query, deadlines.slow_call_s):
         payouts += listed.payouts
-        if not listed.next_page_token:
-            return payouts
-        query.page_token = listed.next_page_token
+    return payouts
 
 
 async def _get_run(console: Console, session: Session, run_id: str) -> pb.PayoutRun:
     query = pb.GetPayoutRunRequest(run_id=run_id)
-    return (await session.call(console, lambda gateway: gateway.payouts.GetPayoutRun, query)).run
+    return (await session.call(console, query)).run
 
 
 async def _preview(console: Console, session: Session, bank: str, window: int) -> pb.PreviewPayoutRunResponse:
     query = pb.PreviewPayoutRunRequest(bank=bank, window=window)
-    return await session.call(
-        console, lambda gateway: gateway.payouts.PreviewPayoutRun, query, deadlines.slow_call_s
-    )
+    return await session.call(console, query, deadlines.slow_call_s)
 
 
 async def read_evidence(console: Console, session: Session, bank: str) -> pb.GetPayoutEvidenceResponse:
     """Return what stops the payouts of a bank. Raises `ClientError`."""
     query = pb.GetPayoutEvidenceRequest(bank=bank)
-    return await session.call(
-        console, lambda gateway: gateway.payouts.GetPayoutEvidence, query, deadlines.slow_call_s
-    )
+    return await session.call(console, query, deadlines.slow_call_s)
 
 
 async def _list_proposals(console: Console, session: Session) -> proposal_pb2.ListProposalsResponse:
     query = proposal_pb2.ListProposalsRequest()
-    return await session.call(console, lambda gateway: gateway.proposals.ListProposals, query)
+    return await session.call(console, query)
 
 
 def _open_by_run(listed: proposal_pb2.ListProposalsResponse) -> dict[str, proposal_pb2.Proposal]:
@@ -111,7 +102,7 @@ def _open_by_run(listed: proposal_pb2.ListProposalsResponse) -> dict[str, propos
 async def _name_periods(console: Console, session: Session) -> dict[int, str]:
     """Return the names of the latest closed windows by their numbers, newest first."""
     query, zone = settlement_pb2.ListWindowsRequest(page_size=_PERIODS_MAX), ZoneInfo(console.config.time_zone)
-    listed = await session.call(console, lambda gateway: gateway.settlement.ListWindows, query)
+    listed = await session.call(console, query)
     return {window.number: name_period(window, zone) for window in listed.windows if window.HasField("closed_at")}
 
 
@@ -132,7 +123,7 @@ async def show_payouts(
 ) -> Response:
     """Show what needs attention, who is waiting to be paid, and a page of the runs. ``after`` is a page token."""
     query = pb.ListPayoutRunsRequest(page_token=after)
-    listed = await session.call(console, lambda gateway: gateway.payouts.ListPayoutRuns, query)
+    listed = await session.call(console, query)
     unsettled = await _list_payouts(console, session, pb.ListPayoutsRequest(states=_UNSETTLED))
     requests: dict[str, pb.PayoutRun | None] = {}
     for bank in console.config.banks:
@@ -172,7 +163,7 @@ async def show_preview(
     return page(request, "payouts_preview.html.j2", 200, needs_approval=proposals.second_approver, **context)
 
 
-@router.post("/payouts/new", dependencies=[requires_role_for("PayoutService/PlanPayoutRun")])
+@router.post("/payouts/new", dependencies=[requires_role_for(pb.PlanPayoutRunRequest)])
 async def plan_run(
     request: Request,
     console: CurrentConsole,
@@ -189,9 +180,7 @@ async def plan_run(
 
     async def plan() -> Response:
         order = pb.PlanPayoutRunRequest(bank=bank, window=window, excluded_accounts=excluded)
-        planned = await session.call(
-            console, lambda gateway: gateway.payouts.PlanPayoutRun, order, deadlines.slow_call_s
-        )
+        planned = await session.call(console, order, deadlines.slow_call_s)
         if not (await _list_proposals(console, session)).second_approver:
             return load_page(f"/payouts/{planned.run.id}")
         try:
@@ -202,7 +191,7 @@ async def plan_run(
     return await answer_in_form(request, plan(), bank=bank)
 
 
-@router.post("/payouts/resolve", dependencies=[requires_role_for("PayoutService/ResolvePayouts")])
+@router.post("/payouts/resolve", dependencies=[requires_role_for(pb.ResolvePayoutsRequest)])
 async def resolve_payouts(  # noqa: PLR0913, PLR0917 - the fields of the form
     request: Request,
     console: CurrentConsole,
@@ -233,9 +222,7 @@ async def resolve_payouts(  # noqa: PLR0913, PLR0917 - the fields of the form
             reason=reason,
         )
         order.is_cash = resolution.endswith("_in_cash")
-        resolved = await session.call(
-            console, lambda gateway: gateway.payouts.ResolvePayouts, order, deadlines.slow_call_s
-        )
+        resolved = await session.call(console, order, deadlines.slow_call_s)
         run_ids = {payout.run_id for payout in resolved.payouts}
         return load_page(f"/payouts/{run_ids.pop()}".rstrip("/") if len(run_ids) == 1 else "/payouts")
 
@@ -276,11 +263,11 @@ async def show_progress(
 
 async def _start(console: Console, session: Session, run_id: str, confirmation: str = "") -> Response:
     order = pb.StartPayoutRunRequest(run_id=run_id, recovery_confirmation=confirmation)
-    await session.call(console, lambda gateway: gateway.payouts.StartPayoutRun, order, deadlines.slow_call_s)
+    await session.call(console, order, deadlines.slow_call_s)
     return load_page(f"/payouts/{run_id}")
 
 
-@router.post("/payouts/{run_id}/start", dependencies=[requires_role_for("PayoutService/StartPayoutRun")])
+@router.post("/payouts/{run_id}/start", dependencies=[requires_role_for(pb.StartPayoutRunRequest)])
 async def start_run(
     request: Request,
     console: CurrentConsole,
@@ -292,7 +279,7 @@ async def start_run(
     return await answer_in_form(request, _start(console, session, run_id, confirmation))
 
 
-@router.post("/payouts/{run_id}/abandon", dependencies=[requires_role_for("PayoutService/AbandonPayoutRun")])
+@router.post("/payouts/{run_id}/abandon", dependencies=[requires_role_for(pb.AbandonPayoutRunRequest)])
 async def abandon_run(
     request: Request, console: CurrentConsole, session: CurrentSession, run_id: _RunId
 ) -> Response:
@@ -300,13 +287,13 @@ async def abandon_run(
 
     async def abandon() -> Response:
         order = pb.AbandonPayoutRunRequest(run_id=run_id)
-        await session.call(console, lambda gateway: gateway.payouts.AbandonPayoutRun, order, deadlines.slow_call_s)
+        await session.call(console, order, deadlines.slow_call_s)
         return load_page(f"/payouts/{run_id}")
 
     return await answer_in_form(request, abandon())
 
 
-@router.post("/payouts/{run_id}/file", dependencies=[requires_role_for("PayoutService/DownloadPayoutFile")])
+@router.post("/payouts/{run_id}/file", dependencies=[requires_role_for(pb.DownloadPayoutFileRequest)])
 async def download_file(
     request: Request,
     console: CurrentConsole,
@@ -321,9 +308,7 @@ async def download_file(
     """
     try:
         order = pb.DownloadPayoutFileRequest(run_id=run_id, known_downloads=known_downloads)
-        file = await session.call(
-            console, lambda gateway: gateway.payouts.DownloadPayoutFile, order, deadlines.slow_call_s
-        )
+        file = await session.call(console, order, deadlines.slow_call_s)
     except (Unauthenticated, PermissionDenied):
         raise
     except ClientError as error:

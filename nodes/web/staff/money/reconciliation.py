@@ -24,9 +24,7 @@ _PERIODS_MAX = 36
 _ITEMS_MIN = 20
 """The gateway's pages may be short or empty, so the screen reads them until it has this many items."""
 
-router = APIRouter(
-    prefix="/reconciliation", dependencies=[requires_role_for("ReconciliationService/GetReconciliation")]
-)
+router = APIRouter(prefix="/reconciliation", dependencies=[requires_role_for(pb.GetReconciliationRequest)])
 
 
 class _Choice(NamedTuple):
@@ -56,17 +54,15 @@ _Chosen = Annotated[_Choice, Depends(_choose)]
 
 async def _read_report(console: Console, session: Session, choice: _Choice) -> words.Report:
     query = pb.GetReconciliationRequest(bank=choice.bank, window=choice.window)
-    figures = await session.call(
-        console, lambda gateway: gateway.reconciliation.GetReconciliation, query, deadlines.slow_call_s
-    )
+    figures = await session.call(console, query, deadlines.slow_call_s)
     window = None
     if choice.window:
         number = settlement_pb2.GetWindowRequest(number=choice.window)
-        window = (await session.call(console, lambda gateway: gateway.settlement.GetWindow, number)).window
+        window = (await session.call(console, number)).window
     return words.Report(figures, words.name_period(window, ZoneInfo(console.config.time_zone), figures.last_date))
 
 
-async def _read_items(
+def _read_items(
     console: Console, session: Session, choice: _Choice, line: str, after: str = ""
 ) -> AsyncIterator[pb.ListReconciliationItemsResponse]:
     if line not in words.LINES:
@@ -74,14 +70,7 @@ async def _read_items(
     query = pb.ListReconciliationItemsRequest(
         bank=choice.bank, window=choice.window, line=words.line_code(line), page_token=after
     )
-    while True:
-        listed = await session.call(
-            console, lambda gateway: gateway.reconciliation.ListReconciliationItems, query, deadlines.slow_call_s
-        )
-        yield listed
-        if not listed.next_page_token:
-            return
-        query.page_token = listed.next_page_token
+    return session.pages(console, query, deadlines.slow_call_s)
 
 
 @router.get("")
@@ -90,7 +79,7 @@ async def show_reconciliation(
 ) -> Response:
     """Show the page that the treasurer signs. If it cannot be made, she can still choose another."""
     query, zone = settlement_pb2.ListWindowsRequest(page_size=_PERIODS_MAX), ZoneInfo(console.config.time_zone)
-    listed = await session.call(console, lambda gateway: gateway.settlement.ListWindows, query)
+    listed = await session.call(console, query)
     closed = [window for window in listed.windows if window.HasField("closed_at") and not window.is_recovered]
     periods = {window.number if window else 0: words.name_period(window, zone) for window in (None, *closed)}
     context: dict[str, object] = {"choice": choice, "periods": periods, "banks": console.config.banks}

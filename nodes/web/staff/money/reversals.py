@@ -21,7 +21,7 @@ from nodes.web.staff.members.users import find_user
 from nodes.web.staff.money.accounts import parse_positive_amount
 
 router = APIRouter(prefix="/reversals")
-_FOR_OPERATORS = [requires_role_for("AccountService/ReversePayment")]
+_FOR_OPERATORS = [requires_role_for(ReversePaymentRequest)]
 
 
 @router.get("/{transaction_id}", dependencies=_FOR_OPERATORS)
@@ -30,14 +30,14 @@ async def show_form(
 ) -> Response:
     """Show the form, filled in with the amount that has not been refunded yet."""
     query = TracePaymentRequest(payment_id=transaction_id)
-    payment = (await session.call(console, lambda gateway: gateway.operator.TracePayment, query)).traces[0].payment
+    payment = (await session.call(console, query)).traces[0].payment
     rest_minor = reversible_minor(payment)
     if payment.transaction_id != transaction_id or not rest_minor:
         raise NotFound("this is not the ID of a payment of which anything is left to refund")
     amount = format_amount(rest_minor, payment.currency).replace(",", "")
     payee, _, bank = payment.payee_account.partition("@")
     account = ListAccountsRequest(user=payee, bank=bank, page_size=1)
-    listed = await session.call(console, lambda gateway: gateway.accounts.ListAccounts, account)
+    listed = await session.call(console, account)
     return page(
         request,
         "reversals.html.j2",
@@ -75,9 +75,7 @@ async def reverse_payment(
             amount_minor=parse_positive_amount(order.amount, console.config.currency),
             memo=order.reason,
         )
-        response = await session.call(
-            console, lambda gateway: gateway.accounts.ReversePayment, reversal, deadlines.attempt_s
-        )
+        response = await session.call(console, reversal, deadlines.attempt_s)
     except (Unauthenticated, PermissionDenied):
         raise
     except ClientError as error:

@@ -1,6 +1,5 @@
 """The Settlement screen: positions, net debit caps, and the windows that an operator closes and settles."""
 
-from collections.abc import AsyncIterator
 from typing import Annotated, Any
 from zoneinfo import ZoneInfo
 
@@ -64,9 +63,7 @@ async def settlement_live(
 
 
 async def _read_summary(console: StaffConsole, session: Session, before: int) -> dict[str, Any]:
-    listed = await session.call(
-        console, lambda gateway: gateway.settlement.ListWindows, pb.ListWindowsRequest(before=before)
-    )
+    listed = await session.call(console, pb.ListWindowsRequest(before=before))
     return {
         "before": before,
         "counters": console.monitor.gateway,
@@ -79,9 +76,7 @@ async def _read_summary(console: StaffConsole, session: Session, before: int) ->
 async def _read_positions(console: StaffConsole, session: Session) -> dict[str, Any]:
     try:
         query = operator_pb2.CreateSnapshotRequest(allow_absent=True)
-        snapshot = await session.call(
-            console, lambda gateway: gateway.operator.CreateSnapshot, query, deadlines.positions_s
-        )
+        snapshot = await session.call(console, query, deadlines.positions_s)
     except ClientError as error:
         return {"error": error.message}
     positions = positions_from_proto(snapshot.banks)
@@ -99,26 +94,10 @@ async def export_windows(
 
     async def pages() -> RowPages:
         query, zone = pb.ListWindowsRequest(page_size=_EXPORT_PAGE_SIZE), ZoneInfo(console.config.time_zone)
-        while windows := (
-            await session.call(console, lambda gateway: gateway.settlement.ListWindows, query)
-        ).windows:
-            yield (summary_to_row(each, zone) for each in windows)
-            query.before = windows[-1].number
+        async for listed in session.pages(console, query):
+            yield (summary_to_row(each, zone) for each in listed.windows)
 
     return await download_csv("windows", WINDOW_COLUMNS, pages(), dialect)
-
-
-async def _read_accounts(
-    console: StaffConsole, session: Session, query: pb.ListWindowAccountsRequest, timeout_s: float
-) -> AsyncIterator[pb.ListWindowAccountsResponse]:
-    while True:
-        listed = await session.call(
-            console, lambda gateway: gateway.settlement.ListWindowAccounts, query, timeout_s
-        )
-        yield listed
-        if not listed.next_page_token:
-            return
-        query.page_token = listed.next_page_token
 
 
 async def _read_stalls(
@@ -126,7 +105,7 @@ async def _read_stalls(
 ) -> list[pb.WindowAccount]:
     """Return a window's figures for the merchants who are not cashiers, by name. Raises `ClientError`."""
     query = pb.ListWindowAccountsRequest(number=number, merchants_only=True)
-    pages = _read_accounts(console, session, query, timeout_s)
+    pages = session.pages(console, query, timeout_s)
     stalls = [row async for listed in pages for row in listed.accounts if row.merchant_name and not row.is_cashier]
     return sorted(stalls, key=lambda stall: stall.merchant_name.casefold())
 
@@ -139,12 +118,10 @@ async def export_window(
 
     async def pages() -> RowPages:
         query = pb.ListWindowAccountsRequest(number=number)
-        async for listed in _read_accounts(console, session, query, STATEMENT_TIMEOUT_S):
+        async for listed in session.pages(console, query, STATEMENT_TIMEOUT_S):
             yield accounts_to_rows(number, listed)
 
-    found = await session.call(
-        console, lambda gateway: gateway.settlement.GetWindow, pb.GetWindowRequest(number=number)
-    )
+    found = await session.call(console, pb.GetWindowRequest(number=number))
     suffix = "-so-far" if found.window.state == pb.WINDOW_STATE_OPEN else ""
     return await download_csv(f"window-{number}{suffix}", ACCOUNT_COLUMNS, pages(), dialect)
 
@@ -156,7 +133,6 @@ async def window(
     """Show a window's report."""
     found = await session.call(
         console,
-        lambda gateway: gateway.settlement.GetWindow,
         pb.GetWindowRequest(number=number, include_balances=True),
         deadlines.slow_call_s,
     )
@@ -176,13 +152,13 @@ async def close(console: CurrentStaffConsole, session: CurrentSession, number: N
     """
     order = pb.CloseWindowRequest(number=number)
     try:
-        await session.call(console, lambda gateway: gateway.settlement.CloseWindow, order)
+        await session.call(console, order)
     except Proposed as proposed:  # The form is in a live region, whose next update would remove the usual notice.
         return load_page(f"/proposals/{proposed.proposal.id}")
     return load_page(f"/settlement/{number}")
 
 
-@router.post("/{number}/settle", dependencies=[requires_role_for("SettlementService/SettleWindow")])
+@router.post("/{number}/settle", dependencies=[requires_role_for(pb.SettleWindowRequest)])
 async def settle(
     request: Request,
     console: CurrentStaffConsole,
@@ -192,9 +168,7 @@ async def settle(
 ) -> Response:
     """Confirm that a window's debts were paid. It is safe to repeat."""
     order = pb.SettleWindowRequest(number=number, reference=reference)
-    response = await session.call(
-        console, lambda gateway: gateway.settlement.SettleWindow, order, deadlines.settlement_s
-    )
+    response = await session.call(console, order, deadlines.settlement_s)
     if remaining := "; ".join(f"{describe_debt(each)}: {each.error}" for each in response.remaining):
         return toast(request, f"not settled yet; send the form again to record the rest. {remaining}", status=503)
     return load_page(f"/settlement/{number}")

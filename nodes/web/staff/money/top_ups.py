@@ -64,18 +64,18 @@ async def show_top_ups(
 ) -> Response:
     """Show the forms for uploads, and a page of the unmatched transfers. ``after`` is a page token."""
     query = pb.ListUnmatchedTransfersRequest(page_token=after)
-    listed = await session.call(console, lambda gateway: gateway.bank_statements.ListUnmatchedTransfers, query)
+    listed = await session.call(console, query)
     return page(request, "top_ups.html.j2", 200, listed=listed, kinds=KINDS, **WORDS)
 
 
 # These two routes declare no fields, because FastAPI would read the body before `current_session` allows its size.
-@router.post("/statement", dependencies=[requires_role_for("BankStatementService/ImportStatement")])
+@router.post("/statement", dependencies=[requires_role_for(pb.ImportStatementRequest)])
 async def upload_statement(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Preview bank statements, or import them if the operator has confirmed that preview."""
     return await answer_in_form(request, _import_statement(request, console, session))
 
 
-@router.post("/list", dependencies=[requires_role_for("FundingService/RunBatch")])
+@router.post("/list", dependencies=[requires_role_for(funding_pb2.RunBatchRequest)])
 async def upload_list(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Preview a CSV file of deposits or withdrawals, or run it if the operator has confirmed that preview."""
     return await answer_in_form(request, _run_batch(request, console, session))
@@ -122,17 +122,13 @@ async def _import_statement(request: Request, console: Console, session: Session
         difference_minor = _read_amount(form, "difference", bank_transfers.parse_difference, currency)
         correction = pb.StatementCorrection(difference_minor=difference_minor, reason=reason)
     query = pb.PreviewStatementRequest(statement=statement, correction=correction)
-    preview = await session.call(
-        console, lambda gateway: gateway.bank_statements.PreviewStatement, query, timeout_s
-    )
+    preview = await session.call(console, query, timeout_s)
     order, transfers = bank_transfers.request_import(statement, preview.transfers, correction), preview.transfers
     digest, refusal = digest_of(order), preview.refusal if preview.HasField("refusal") else None
     if is_done := form.get("previewed") == digest and not refusal:
         if preview.starts_account and form.get("earlier_cash"):
             order.earlier_cash_minor = _read_amount(form, "earlier_cash", parse_amount, currency)
-        done = await session.call(
-            console, lambda gateway: gateway.bank_statements.ImportStatement, order, timeout_s
-        )
+        done = await session.call(console, order, timeout_s)
         transfers = done.transfers
     context: dict[str, object] = {"statement": statement, "preview": preview}
     context |= {"closing": bank_transfers.closing_part(statement), "earlier_cash": form.get("earlier_cash", "")}
@@ -160,7 +156,7 @@ async def _run_batch(request: Request, console: Console, session: Session) -> Re
         row.is_cash = "is_cash" in form
     batch.rows.extend(file.rows)
     query = funding_pb2.PreviewBatchRequest(batch=batch)
-    preview = await session.call(console, lambda gateway: gateway.funding.PreviewBatch, query, timeout_s)
+    preview = await session.call(console, query, timeout_s)
     results = preview.results
     if errors := [(result.row.line, result.error) for result in results if result.error]:
         return page(request, "top_ups_list.html.j2", 400, errors=errors)
@@ -168,7 +164,7 @@ async def _run_batch(request: Request, console: Console, session: Session) -> Re
     order.batch.rows.extend(result.row for result in results if result.row.amount_minor)
     order.whole_balance_accounts.extend(row.account for row in file.rows if not row.amount_minor)
     if is_done := form.get("previewed") == digest_of(order):
-        results = (await session.call(console, lambda gateway: gateway.funding.RunBatch, order, timeout_s)).results
+        results = (await session.call(console, order, timeout_s)).results
     context: dict[str, object] = {
         "verb": "Deposit" if kind is Kind.DEPOSIT else "Withdraw",
         "committed": [result for result in results if result.outcome == OUTCOME_COMMITTED],

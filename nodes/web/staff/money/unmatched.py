@@ -72,14 +72,11 @@ async def _list_kind(console: Console, session: Session, choice: _Choice) -> lis
     except ValueError as error:
         raise InvalidArgument(f"check the amount: {error}") from None
     query, found = pb.ListUnmatchedTransfersRequest(page_size=_PAGE_SIZE), []
-    while True:
-        listed = await session.call(console, lambda gateway: gateway.bank_statements.ListUnmatchedTransfers, query)
+    async for listed in session.pages(console, query):
         for transfer in listed.transfers:
             if transfer.state in KINDS[choice.kind].states and transfer.entry.amount_minor <= at_most_minor:
                 found.append(transfer)
-        if not listed.next_page_token:
-            return found
-        query.page_token = listed.next_page_token
+    return found
 
 
 async def _choose(console: Console, session: Session, choice: _Choice) -> _Chosen:
@@ -88,7 +85,7 @@ async def _choose(console: Console, session: Session, choice: _Choice) -> _Chose
         found = await _list_kind(console, session, choice)
     elif choice.id:
         query = pb.ListUnmatchedTransfersRequest(ids=choice.id)
-        listed = await session.call(console, lambda gateway: gateway.bank_statements.ListUnmatchedTransfers, query)
+        listed = await session.call(console, query)
         found = [*listed.transfers]
     # If there are too many, the debits must not be the ones left out, because they hold up the payouts.
     for transfer in sorted(found, key=lambda transfer: transfer.entry.is_credit):
@@ -101,7 +98,7 @@ async def _choose(console: Console, session: Session, choice: _Choice) -> _Chose
     return chosen
 
 
-@router.get("/several", dependencies=[requires_role_for("BankStatementService/ListUnmatchedTransfers")])
+@router.get("/several", dependencies=[requires_role_for(pb.ListUnmatchedTransfersRequest)])
 async def show_several(
     request: Request, console: CurrentConsole, session: CurrentSession, choice: Annotated[_Choice, Query()]
 ) -> Response:
@@ -114,7 +111,7 @@ async def show_several(
     return page(request, "top_ups_several.html.j2", 200, **context, **WORDS)
 
 
-@router.post("/several", dependencies=[requires_role_for("BankStatementService/ResolveTransfers")])
+@router.post("/several", dependencies=[requires_role_for(pb.ResolveTransfersRequest)])
 async def resolve_several(
     request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[_Confirmation, Form()]
 ) -> Response:
@@ -128,9 +125,7 @@ async def resolve_several(
         order = pb.ResolveTransfersRequest(disposition=disposition, reason=form.reason)
         for transfer in chosen.transfers:
             order.transfers.add(id=transfer.id, account=transfer.entry.account if form.verb == "credit" else "")
-        done = await session.call(
-            console, lambda gateway: gateway.bank_statements.ResolveTransfers, order, deadlines.slow_call_s
-        )
+        done = await session.call(console, order, deadlines.slow_call_s)
         if done.declined:
             context = {"declined": done.declined, "credited": len(order.transfers) - len(done.declined)}
             return page(request, "top_ups_declined.html.j2", 200, **context, **WORDS)
@@ -150,7 +145,7 @@ async def show_transfer(
 ) -> Response:
     """Show a transfer with the members who match ``q``, or with the form that assigns it to ``account``."""
     query = pb.ListUnmatchedTransfersRequest(id=transfer_id)
-    listed = await session.call(console, lambda gateway: gateway.bank_statements.ListUnmatchedTransfers, query)
+    listed = await session.call(console, query)
     if not listed.transfers:
         raise NotFound("there is no such transfer")
     [transfer] = listed.transfers
@@ -159,7 +154,7 @@ async def show_transfer(
     search, found = admin_pb2.ListUsersRequest(search=q, page_size=_CANDIDATES_MAX), admin_pb2.ListUsersResponse()
     if q and not account:
         try:
-            found = await session.call(console, lambda gateway: gateway.admin.ListUsers, search)
+            found = await session.call(console, search)
         except InvalidArgument:  # A payer's name can be any text.
             found.Clear()
     owner = (await load_owners(console, session, [account])).get(account)
@@ -168,7 +163,7 @@ async def show_transfer(
     return page(request, "top_ups_transfer.html.j2", 200, **context, **WORDS)
 
 
-@router.post("/{transfer_id}", dependencies=[requires_role_for("BankStatementService/ResolveTransfer")])
+@router.post("/{transfer_id}", dependencies=[requires_role_for(pb.ResolveTransferRequest)])
 async def resolve_transfer(  # noqa: PLR0913, PLR0917 - the fields of the form
     request: Request,
     console: CurrentConsole,
@@ -186,9 +181,7 @@ async def resolve_transfer(  # noqa: PLR0913, PLR0917 - the fields of the form
             id=transfer_id, account=account, reason=reason, despite_reversal=despite_reversal
         )
         order.disposition = pb.TransferDisposition.ValueType(disposition)
-        await session.call(
-            console, lambda gateway: gateway.bank_statements.ResolveTransfer, order, deadlines.slow_call_s
-        )
+        await session.call(console, order, deadlines.slow_call_s)
         return load_page(f"/top-ups/{transfer_id}")
 
     return await answer_in_form(request, resolve())

@@ -60,9 +60,7 @@ async def show_log(
         )
         at_replica = replace(console, gateway=console.replicas[name])
         try:
-            return await session.call(
-                at_replica, lambda gateway: gateway.operator.SearchAuditLog, query, deadlines.slow_call_s
-            )
+            return await session.call(at_replica, query, deadlines.slow_call_s)
         except (Unavailable, OutcomeUnknown):
             return None
 

@@ -66,9 +66,7 @@ def group_steps(steps: Sequence[pb.ProposalStep], *, is_ranked: bool = False) ->
 
 async def _list(console: Console, session: Session) -> tuple[pb.ListProposalsResponse, int | None]:
     """Return the proposals, and a value for ``waiting_proposals`` that is newer than the console's."""
-    listed = await session.call(
-        console, lambda gateway: gateway.proposals.ListProposals, pb.ListProposalsRequest()
-    )
+    listed = await session.call(console, pb.ListProposalsRequest())
     waiting = sum(map(_is_open, listed.proposals))
     return listed, waiting if listed.second_approver else None
 
@@ -92,18 +90,14 @@ async def show_proposal(
     """Show the details and the result of a proposal, or whatever is still known if the proposal was dropped."""
     proposal, wanted = None, pb.GetProposalRequest(id=proposal_id)
     with suppress(NotFound):
-        found = await session.call(
-            console, lambda gateway: gateway.proposals.GetProposal, wanted, deadlines.slow_call_s
-        )
+        found = await session.call(console, wanted, deadlines.slow_call_s)
         proposal = found.proposal
     _, waiting = await _list(console, session)
     transaction, payment = proposal.transaction_id if proposal else transaction, None
     if transaction and (proposal is None or proposal.state == pb.PROPOSAL_STATE_UNCONFIRMED):
         with suppress(NotFound):
             query = operator_pb2.TracePaymentRequest(payment_id=transaction)
-            traced = await session.call(
-                console, lambda gateway: gateway.operator.TracePayment, query, deadlines.attempt_s
-            )
+            traced = await session.call(console, query, deadlines.attempt_s)
             payment = PaymentView.from_proto(traced.traces[0].payment)
     context = {"proposal": proposal, "transaction": transaction, "payment": payment, "waiting_proposals": waiting}
     # Replacing a lost phone locks the member out before any decision.
@@ -125,7 +119,7 @@ async def accept(
 ) -> Response:
     """Accept a waiting proposal, or finish an interrupted one. It is safe to repeat."""
     order, timeout_s = pb.AcceptProposalRequest(id=proposal_id), deadlines.attempt_s
-    call = session.call(console, lambda gateway: gateway.proposals.AcceptProposal, order, timeout_s)
+    call = session.call(console, order, timeout_s)
     return await _show_result(request, call, _link(proposal_id, transaction))
 
 
@@ -139,7 +133,7 @@ async def reject(
 ) -> Response:
     """Reject or withdraw a waiting proposal, or abandon an interrupted one. It is safe to repeat."""
     order = pb.RejectProposalRequest(id=proposal_id)
-    call = session.call(console, lambda gateway: gateway.proposals.RejectProposal, order, deadlines.slow_call_s)
+    call = session.call(console, order, deadlines.slow_call_s)
     return await _show_result(request, call, _link(proposal_id, transaction))
 
 

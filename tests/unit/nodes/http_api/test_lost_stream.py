@@ -14,9 +14,9 @@ from nodes.rpc.call_batcher import StreamLost
 
 @pytest.mark.parametrize(("batched", "may_have_moved"), [(None, False), (StreamLost, True), (TimeoutError, True)])
 async def test_a_payment_is_reported_as_refused_only_if_no_earlier_attempt_was_sent(batched, may_have_moved):
-    stubs, empty = AsyncMock(), grpc.aio.Metadata()
-    stubs.payments.Pay.side_effect = grpc.aio.AioRpcError(grpc.StatusCode.UNAUTHENTICATED, empty, empty, "ended")
-    async with aclosing(PaymentForwarder(Mock(borrow=lambda: nullcontext(stubs)), Mock())) as forwarder:
+    pooled, empty = AsyncMock(), grpc.aio.Metadata()
+    pooled.start.side_effect = grpc.aio.AioRpcError(grpc.StatusCode.UNAUTHENTICATED, empty, empty, "ended")
+    async with aclosing(PaymentForwarder(Mock(borrow=lambda: nullcontext(pooled)), Mock())) as forwarder:
         forwarder._current_batcher = lambda: Mock(call=AsyncMock(side_effect=[batched]))
         with pytest.raises(ClientError) as raised:
             await forwarder.pay(pb.PayRequest(), Mock(certificate=None, metadata=()))

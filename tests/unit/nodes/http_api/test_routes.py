@@ -2,7 +2,8 @@
 
 import re
 import time
-from contextlib import aclosing, nullcontext
+from contextlib import aclosing
+from functools import partial
 from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
@@ -19,6 +20,7 @@ from nodes.http_api.main import create_app
 from nodes.http_api.webhook_sender import Webhooks
 from nodes.storage.errors import DatabaseError
 from nodes.storage.webhooks import Position, WebhookStore
+from tests.support.gateway.fake_connection import FakeConnection
 from tests.support.gateway.fixtures import administered as administered
 from tests.support.gateway.fixtures import open_store as open_store
 from tests.support.gateway.fixtures import store as store
@@ -37,10 +39,11 @@ def app():
 @pytest.fixture
 def stubs():
     stubs = AsyncMock()
-    stubs.api_keys.CheckScope.return_value = api_key_pb2.CheckScopeResponse(user="alice")
-    stubs.feed.ListEvents.return_value = feed_pb2.ListEventsResponse()
-    stubs.files.RegisterFile.return_value = file_pb2.RegisterFileResponse()
-    stubs.files.ResolveAccounts.side_effect = lambda request, **_: file_pb2.ResolveAccountsResponse(
+    stubs.call, stubs.stream = partial(FakeConnection.call, stubs), partial(FakeConnection.stream, stubs)
+    stubs.CheckScope.return_value = api_key_pb2.CheckScopeResponse(user="alice")
+    stubs.ListEvents.return_value = feed_pb2.ListEventsResponse()
+    stubs.RegisterFile.return_value = file_pb2.RegisterFileResponse()
+    stubs.ResolveAccounts.side_effect = lambda request, **_: file_pb2.ResolveAccountsResponse(
         currency="INR", local_time="2030-01-01T00:00Z", results=[{"account": text} for text in request.accounts]
     )
     return stubs
@@ -54,7 +57,7 @@ async def api(app, stubs, tmp_path):
         aclosing(WebhookStore(tmp_path / "api.db")) as store,
         httpx.AsyncClient(transport=transport, base_url="https://api", headers=HEADERS) as client,
     ):
-        app.state.gateway, app.state.server = Mock(connect=lambda: nullcontext(stubs)), Mock()
+        app.state.gateway, app.state.server = stubs, Mock()
         app.state.webhooks = Webhooks(store, app.state.gateway, AsyncMock())
         yield client
 
@@ -63,7 +66,8 @@ async def api(app, stubs, tmp_path):
 async def hooks(administered, stubs):
     """Return the gateway's webhook service, at which alice has the endpoint we_1."""
     hooks = await WebhookGateway(administered).start()
-    stubs.webhooks, stubs.feed = hooks.webhooks, hooks.feed
+    stubs.AuthorizeEndpointChange, stubs.ListEndpoints = hooks.AuthorizeEndpointChange, hooks.ListEndpoints
+    stubs.ListEvents = hooks.ListEvents
     await hooks.change("create")
     return hooks
 
@@ -80,7 +84,7 @@ def routes(app, prefix):
 
 
 async def test_every_route_that_the_api_serves_itself_has_the_gateway_check_its_scope(app, api, stubs):
-    (check := stubs.api_keys.CheckScope).side_effect = PermissionDenied("no")
+    (check := stubs.CheckScope).side_effect = PermissionDenied("no")
     for prefix, scope in ("/v1/webhook", access_pb2.SCOPE_WEBHOOKS), ("/v1/payment_files", access_pb2.SCOPE_PAY):
         for route in routes(app, prefix):
             assert (await api.request(*route)).status_code == 403, route
@@ -91,7 +95,7 @@ async def test_every_route_that_the_api_serves_itself_has_the_gateway_check_its_
 
 @pytest.mark.usefixtures("hooks")
 async def test_no_route_finds_the_endpoint_of_another_user(app, api, stubs):
-    stubs.api_keys.CheckScope.return_value.user = "bob"
+    stubs.CheckScope.return_value.user = "bob"
     for route in routes(app, "/v1/webhook_endpoints/"):
         assert (await api.request(*route)).status_code == 404, route
 
@@ -131,7 +135,7 @@ async def test_each_rotation_keeps_the_secret_that_it_replaces_for_a_day(api, ho
 @pytest.mark.slow
 async def test_a_replay_starts_at_a_fixed_position_without_the_cursors_filter(api, hooks):
     first = await hooks.pay()
-    filtered = await hooks.feed.ListEvents(feed_pb2.ListEventsRequest(types=["payment.committed"]))
+    filtered = await hooks.ListEvents(feed_pb2.ListEventsRequest(types=["payment.committed"]))
     for cursor, stored in ("now", await hooks.pay()), ("", ""), (filtered.cursor, first):
         await api.post(f"{ENDPOINT}/replay", json={"cursor": cursor})
         assert (await hooks.stored()).cursor == stored
@@ -186,7 +190,7 @@ async def test_a_file_succeeds_only_if_it_is_paid_and_a_broken_stream_is_no_decl
         yield pb.PayManyResponse(results=[{"payment_id": message.payments[0].payment_id, "outcome": answer}])
 
     monkeypatch.setattr("nodes.http_api.payment_files.deadlines", Mock(call_s=0))
-    stubs.pay_batch = pay_batch
+    stubs.PayMany = pay_batch
     response = await api.post("/v1/payment_files", **FILE)
     [found] = response.json().get("file", response.json())["outcomes"]
     assert (response.status_code, found["outcome"]) == (status, outcome)
@@ -196,9 +200,9 @@ async def test_a_file_succeeds_only_if_it_is_paid_and_a_broken_stream_is_no_decl
 
 @pytest.mark.parametrize("options", [{}, {"force": True}, {"dry_run": True}])
 async def test_a_duplicate_file_is_422_and_the_gateway_gets_only_the_options_that_were_sent(api, stubs, options):
-    stubs.files.RegisterFile.side_effect = FailedPrecondition("a duplicate", [("force", "")])
+    stubs.RegisterFile.side_effect = FailedPrecondition("a duplicate", [("force", "")])
     assert (await api.post("/v1/payment_files", params=options, **FILE)).status_code == 422
-    [sent] = stubs.files.RegisterFile.call_args.args
+    [sent] = stubs.RegisterFile.call_args.args
     assert (sent.force, sent.dry_run) == ("force" in options, "dry_run" in options)
 
 
@@ -207,11 +211,11 @@ async def test_limits_and_lifetimes_reach_the_gateway(api, stubs):
     terms = {"per_charge_minor": "1", "per_period_minor": "2", "period": "day", "ends_at": "2030-01-01T00:00:00Z"}
     order = {"payer_account": "a@SBI", "payee_account": "b@SBI", "amount_minor": "1", "currency": "inr"}
     for path, method, body, converted in [
-        ("api_keys", stubs.api_keys.CreateApiKey, key, {"daily_limit_minor": "5", "expires_in": "60s"}),
-        ("authorizations", stubs.payments.Authorize, order | {"duration_seconds": 60}, {"duration": "60s"}),
+        ("api_keys", stubs.CreateApiKey, key, {"daily_limit_minor": "5", "expires_in": "60s"}),
+        ("authorizations", stubs.Authorize, order | {"duration_seconds": 60}, {"duration": "60s"}),
         (
             "payment_requests",
-            stubs.checkout.CreatePaymentRequest,
+            stubs.CreatePaymentRequest,
             {"payer": "al", "expires_in": 60, "mandate": terms},
             {"payer": "al", "expires_in": "60s", "mandate": terms | {"period": "PERIOD_DAY"}},
         ),
@@ -222,7 +226,7 @@ async def test_limits_and_lifetimes_reach_the_gateway(api, stubs):
 
 
 async def test_a_payee_without_a_name_has_a_kind_and_a_null_name(api, stubs):
-    stubs.payments.LookUpPayee.side_effect = lambda request, **_: payment_pb2.LookUpPayeeResponse(
+    stubs.LookUpPayee.side_effect = lambda request, **_: payment_pb2.LookUpPayeeResponse(
         account=request.account, kind=payment_pb2.PAYEE_KIND_PERSON
     )
     assert (await api.get("/v1/payees/bob@HDFC")).json() == {"account": "bob@HDFC", "kind": "person", "name": None}

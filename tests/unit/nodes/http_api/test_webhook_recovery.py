@@ -117,7 +117,7 @@ async def test_an_api_that_has_lost_its_database_resumes_at_the_first_unfinished
 
 
 async def two_polls(site):
-    with patch.object(site.webhooks, "ListEndpoints", AsyncMock(side_effect=site.webhooks.ListEndpoints)) as poll:
+    with patch.object(site, "ListEndpoints", AsyncMock(side_effect=site.ListEndpoints)) as poll:
         await until(lambda: poll.call_count > 2)
 
 
@@ -165,7 +165,7 @@ async def test_a_surviving_api_sends_all_of_the_new_history_and_none_of_the_drop
     assert site.received.keys() == set("abc")
     assert old_ids.isdisjoint(site.received.values())
     with pytest.raises(InvalidArgument):
-        await site.feed.ListEvents(feed_pb2.ListEventsRequest(after=lost))
+        await site.ListEvents(feed_pb2.ListEventsRequest(after=lost))
 
 
 @pytest.mark.parametrize("then", ["api.db", "empty.db"], ids=["a crash", "a lost database"])
@@ -220,7 +220,7 @@ async def test_a_backup_keeps_the_truncations_and_which_of_them_an_endpoint_know
 async def old_api(site, tmp_path):
     """Return a function that writes an API database of 2.0, in which each endpoint has one pending event."""
     after, cursor = await site.pay("delivered"), await site.pay("pending")
-    [event] = (await site.feed.ListEvents(feed_pb2.ListEventsRequest(after=after))).events
+    [event] = (await site.ListEvents(feed_pb2.ListEventsRequest(after=after))).events
     endpoint = replace(await site.stored(), cursor=cursor)
     await site.commit(GatewayChanges(rows=[RowChange(WEBHOOK_ENDPOINT, is_cleared=True)]))
 
@@ -264,14 +264,14 @@ async def test_no_older_database_of_release_2_0_revives_an_endpoint(site, old_ap
 
 
 async def test_an_interrupted_import_is_repeated_and_replaces_the_endpoints_of_a_backup(site, old_api):
-    async def fail_at_the_end(request, call=site.webhooks.ImportEndpoints, **_):
+    async def fail_at_the_end(request, call=site.ImportEndpoints, **_):
         if not request.endpoints:
             raise ConnectionError
         await call(request)
 
     await recover_from(site, old_api("backup.db", "we_1", "we_2"))
     file = old_api("api.db", "we_2", "we_3")
-    with patch.object(site.webhooks, "ImportEndpoints", fail_at_the_end), pytest.raises(ConnectionError):
+    with patch.object(site, "ImportEndpoints", fail_at_the_end), pytest.raises(ConnectionError):
         await site.listed(file)
     assert has_old_endpoints(file)
     assert await site.listed(file) == ["we_2", "we_3"]

@@ -4,7 +4,7 @@ import asyncio
 import threading
 import time
 from collections import Counter
-from contextlib import aclosing, nullcontext
+from contextlib import aclosing
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -27,6 +27,7 @@ from nodes.http_api.webhook_sender import (
 )
 from nodes.http_api.webhook_slots import REQUESTS_PER_USER, RequestSlots
 from nodes.storage.webhooks import Position, WebhookStore
+from tests.support.gateway.fake_connection import FakeConnection
 from tests.support.http_api import verified
 from tests.support.process_clock import unconfirmed_clock
 from tests.support.timing import run_ready_tasks, until
@@ -88,9 +89,9 @@ async def backlog(tmp_path, monkeypatch):
         await fake.answer.wait()
         return Reply(204)
 
-    fake.post, fake.connect = post, lambda: nullcontext(fake)
-    fake.feed.WatchUserEvents.side_effect = Unavailable("no feed")
-    fake.webhooks = gateway = FeedGateway()
+    fake.post = post
+    fake.gateway = gateway = FeedGateway()
+    gateway.WatchUserEvents = Mock(side_effect=Unavailable("no feed"))
     gateway.CheckEndpoint = AsyncMock(wraps=gateway.CheckEndpoint)
     async with aclosing(fake.store) as store:
         for number, (user, count) in enumerate([*[("mallory", 16)] * 10, ("bob", 1)]):
@@ -98,7 +99,7 @@ async def backlog(tmp_path, monkeypatch):
             await store.move(endpoint.id, Position())
             events = ({"id": f"evt_{each}", "type": "a.b", "data": {}} for each in range(count))
             await store.enqueue(endpoint.id, [new_delivery(endpoint.id, each) for each in events], "0")
-        async with aclosing(webhook_sender.Sender(store, fake, fake, Mock())):
+        async with aclosing(webhook_sender.Sender(store, gateway, fake, Mock())):
             await until(lambda: len(fake.sent) > REQUESTS_PER_USER)
             yield fake
 
@@ -141,7 +142,7 @@ async def test_thirty_stalling_users_leave_slots_for_another_who_also_gets_those
 
 
 async def test_nothing_is_sent_while_the_gateway_cannot_be_asked(backlog):
-    check = backlog.webhooks.CheckEndpoint
+    check = backlog.gateway.CheckEndpoint
     check.side_effect, calls = Unavailable("down"), check.call_count
     backlog.answer.set()
     await until(lambda: check.call_count > calls + 200)
@@ -151,7 +152,7 @@ async def test_nothing_is_sent_while_the_gateway_cannot_be_asked(backlog):
 
 
 async def test_queued_events_are_not_sent_once_the_gateway_withdraws_the_grant(backlog):
-    backlog.webhooks.CheckEndpoint.return_value = CheckEndpointResponse(
+    backlog.gateway.CheckEndpoint.return_value = CheckEndpointResponse(
         endpoint={"id": "we_0", "disabled_reason": "suspended"}
     )
     backlog.answer.set()
@@ -159,7 +160,7 @@ async def test_queued_events_are_not_sent_once_the_gateway_withdraws_the_grant(b
     assert len(backlog.sent) == REQUESTS_PER_USER + 1
 
 
-class FeedGateway:
+class FeedGateway(FakeConnection):
     """A gateway that confirms every grant, and whose feed has one event for each call of `pay`."""
 
     def __init__(self):
@@ -181,9 +182,6 @@ class FeedGateway:
             feed_pb2.Event(event_id=f"evt_{cursor}", type="payment.committed", payment=payment, cursor=cursor)
         )
         return self.events[-1].event_id
-
-    def connect(self):
-        return nullcontext(SimpleNamespace(feed=self, webhooks=self))
 
     async def CheckEndpoint(self, request, **_):
         return CheckEndpointResponse(

@@ -1,23 +1,19 @@
 """Many waiting approval pages share a few calls to the gateway."""
 
 import asyncio
-from contextlib import nullcontext
-from types import SimpleNamespace
 
 from interbank import Unavailable
 from interbank.v1 import checkout_pb2 as pb
 from nodes.common.tasks import cancel_all
 from nodes.web.base.link_watcher import LinkWatcher
+from tests.support.gateway.fake_connection import FakeConnection
 
 
-class Gateway:
+class Gateway(FakeConnection):
     """Fails its first call. Only the link "7" is closed."""
 
     def __init__(self):
         self.sizes = []
-
-    def connect(self):
-        return nullcontext(SimpleNamespace(checkout=self))
 
     async def CheckLinks(self, query, **_):
         self.sizes.append(len(query.links))
