@@ -104,7 +104,8 @@ _ROLES = {
 
 
 def _explain_paid_minor(request: pb.ChangeUserRequest) -> str:
-    if any(field.field_number == _PAID_MINOR_NUMBER for field in UnknownFieldSet(request)):
+    unknown = UnknownFieldSet(request)
+    if any(unknown[index].field_number == _PAID_MINOR_NUMBER for index in range(len(unknown))):
         return (
             "`paid_minor` has been removed from ChangeUser: mark the user's owed payouts as paid by hand in the"
             " console, or with PayoutService.ResolvePayouts"

@@ -40,8 +40,7 @@ async def grant_mandate(desk, _):
 
 
 async def accept_any_amount(_, monkeypatch):
-    for check in "actions.check_balances", "claims.require_owed":
-        monkeypatch.setattr(f"nodes.gateway.services.users.{check}", AsyncMock())
+    monkeypatch.setattr("nodes.gateway.services.users.actions.check_balances", AsyncMock())
     return {}
 
 
@@ -59,7 +58,6 @@ EXAMPLES = {
             | {"keep_mandates": True, "remove_passkeys": Refused(True)}
             | dict.fromkeys(("remove_per_payment_limit", "remove_per_day_limit"), True)
         ),
-        prepare=accept_any_amount,
     ),
     "SecureUser": Example({"name": "bob", **AS_DAVE}, {"name": "alice", "reason": "another", "invite": True}),
     "OffboardUser": Example(
