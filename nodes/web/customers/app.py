@@ -12,6 +12,7 @@ from nodes.http_server.server import WebServer
 from nodes.rpc.errors import PASSKEY_FIELD
 from nodes.web.base import sessions
 from nodes.web.base.cookies import APPROVAL_PATH
+from nodes.web.base.forms import FormFailed, respond_to_failed_form
 from nodes.web.base.i18n import with_negotiated_locale
 from nodes.web.base.links import SEND_PATH
 from nodes.web.base.pages import load_templates, page, respond_with_error
@@ -95,6 +96,7 @@ def create_app(console: Console, stop: asyncio.Event, groups: Sequence[Screens])
             app.include_router(router)
         for kind, handler in group.exception_handlers:
             app.add_exception_handler(kind, handler)
+    app.add_exception_handler(FormFailed, respond_to_failed_form)
     for kind in (*EXPECTED_ERRORS, Exception):
         app.add_exception_handler(kind, _respond_with_error)
     return app

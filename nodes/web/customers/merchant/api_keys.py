@@ -6,13 +6,14 @@ from typing import Annotated
 from fastapi import APIRouter, Form, Request, Response
 from pydantic import BaseModel, Field, SecretStr
 
-from interbank import ApiKey, ClientError, NewApiKey, Unauthenticated
+from interbank import ApiKey, NewApiKey
 from interbank.api_keys import creation_request
 from interbank.v1 import api_key_pb2 as pb
 from nodes.web.base.amounts import read_amount
+from nodes.web.base.forms import errors_in_form
 from nodes.web.base.i18n import _
 from nodes.web.base.pages import load_page, page, receipt
-from nodes.web.base.problems import FormError, localize
+from nodes.web.base.problems import FormError
 from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import CurrentConsole
 
@@ -53,14 +54,9 @@ async def create_key(
 
     After an error, only the form's message is replaced.
     """
-    try:
+    with errors_in_form(request, "api_keys_answer.html.j2", shows_denial=True):
         order = form.to_request(console.config.currency)
         created = await session.call(console, order)
-    except Unauthenticated:
-        raise
-    except ClientError as error:
-        problem = localize(error)
-        return page(request, "api_keys_answer.html.j2", problem.status, problem=problem)
     return receipt(request, "api_keys_created.html.j2", new=NewApiKey.from_proto(created))
 
 

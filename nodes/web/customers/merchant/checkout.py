@@ -11,15 +11,15 @@ from urllib.parse import quote
 from fastapi import APIRouter, Form, Query, Request, Response
 from pydantic import BaseModel, Field
 
-from interbank import ClientError, InvalidArgument, NotFound, PermissionDenied, TransactionResult, Unauthenticated
+from interbank import InvalidArgument, NotFound, TransactionResult
 from interbank.models import Balances, lookup_request, new_payment_id, parse_name
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.core.payment_requests import REQUEST_DEFAULT_S, REQUEST_MAX_S
 from nodes.presentation.mandates import PERIODS
 from nodes.web.base.amounts import read_amount
+from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import load_page, page, receipt, redirect
-from nodes.web.base.problems import localize
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
 
@@ -29,15 +29,6 @@ router = APIRouter(prefix="/account")
 def _minor(text: str, currency: str) -> int:
     """Return the amount in a field, or 0 if it is empty. Raises `InvalidArgument`."""
     return read_amount(text, currency) if text else 0
-
-
-def answer_with_error(request: Request, error: ClientError, payment_id: str) -> Response:
-    """Show an error by replacing only the form's message. The form keeps its idempotency key."""
-    if isinstance(error, Unauthenticated | PermissionDenied):
-        raise error
-    problem = localize(error)
-    context = {"problem": problem, "is_unknown": error.may_have_moved, "payment_id": payment_id}
-    return page(request, "account_answer.html.j2", problem.status, **context)
 
 
 # -- mandates -------------------------------------------------------------------
@@ -90,15 +81,13 @@ async def charge(
     form: Annotated[_Charge, Form()],
 ) -> Response:
     """Submit a charge under a mandate once, and show its receipt or the reason why it failed."""
-    try:
+    with errors_in_form(request, "account_answer.html.j2", payment_id=form.payment_id):
         amount_minor = _minor(form.amount, console.config.currency)
         order = pb.ChargeRequest(
             payment_id=form.payment_id, mandate_id=mandate_id, amount_minor=amount_minor, memo=form.memo
         )
         answer = await session.call(console, order)
         result = TransactionResult.from_proto(answer.payment)
-    except ClientError as error:
-        return answer_with_error(request, error, form.payment_id)
     if result.outcome == "declined":
         return page(request, "account_answer.html.j2", 402, declined=result, payment_id=new_payment_id())
     return receipt(request, "account_charged.html.j2", result=result)
@@ -209,10 +198,8 @@ async def create_request(
     request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[NewRequest, Form()]
 ) -> Response:
     """Create a payment request, and replace the form with its payment link."""
-    try:
+    with errors_in_form(request, "account_answer.html.j2", payment_id=form.payment_id):
         created = await form.create(console, session)
-    except ClientError as error:
-        return answer_with_error(request, error, form.payment_id)
     response = receipt(request, "account_requested.html.j2", created=created)
     response.headers["HX-Trigger"] = "request-created"  # The list beside the form reloads.
     return response

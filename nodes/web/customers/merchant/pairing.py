@@ -4,12 +4,12 @@ from typing import Annotated
 
 from fastapi import APIRouter, Form, Request, Response
 
-from interbank import ApiKey, ClientError, NotFound, Unauthenticated
+from interbank import ApiKey, NotFound
 from interbank.v1 import api_key_pb2 as pb
 from interbank.v1.access_pb2 import SCOPE_PAIRING
 from nodes.core.users.api_keys import PAIRING_LIFETIME_S_MAX
+from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import load_page, page, receipt
-from nodes.web.base.problems import localize
 from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import CurrentConsole
 
@@ -43,13 +43,8 @@ async def create_code(
     """Create a pairing code, and replace the form with it."""
     order = pb.CreateApiKeyRequest(name=name, password=password, scopes=[SCOPE_PAIRING])
     order.expires_in.FromSeconds(PAIRING_LIFETIME_S_MAX)
-    try:
+    with errors_in_form(request, "tills_answer.html.j2", shows_denial=True):
         created = await session.call(console, order)
-    except Unauthenticated:
-        raise
-    except ClientError as error:
-        problem, is_full = localize(error), error.reason == "TOO_MANY_API_KEYS"
-        return page(request, "tills_answer.html.j2", problem.status, problem=problem, is_full=is_full)
     url = console.config.link(f"/till/pair#{created.secret}")
     return receipt(request, "tills_code.html.j2", code=created.api_key, url=url)
 

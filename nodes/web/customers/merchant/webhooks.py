@@ -14,11 +14,12 @@ import httpx
 from fastapi import APIRouter, Form, Path, Query, Request, Response
 from pydantic import BaseModel, SecretStr
 
-from interbank import ClientError, Unauthenticated, Unavailable
+from interbank import Unavailable
 from interbank.models import EVENT_TYPES
 from interbank.v1 import webhook_pb2
 from nodes.http_server.api_client import request_api
 from nodes.http_server.problems import Problem
+from nodes.web.base.forms import errors_in_form
 from nodes.web.base.i18n import _
 from nodes.web.base.pages import load_page, page, receipt, toast
 from nodes.web.base.problems import localize
@@ -86,13 +87,8 @@ async def _reveal_secret(
         change=f"{path} {new}", password=password.get_secret_value()
     )
     context: dict[str, Any] = {"is_new": new is not None}
-    try:
+    with errors_in_form(request, "account_webhook_answer.html.j2", shows_denial=True, is_unknown=False, **context):
         await session.call(console, confirmation)
-    except Unauthenticated:
-        raise
-    except ClientError as error:
-        problem = localize(error)
-        return page(request, "account_webhook_answer.html.j2", problem.status, problem=problem, **context)
     try:
         # A second rotation would end the secret that the shop still uses.
         response = await _call_api(console, session, "POST", path, json=new, is_repeatable=False)

@@ -17,12 +17,9 @@ from fastapi import APIRouter, Form, Query, Request, Response
 from pydantic import BaseModel, BeforeValidator, Field
 
 from interbank import (
-    ClientError,
     InvalidArgument,
     OutcomeUnknown,
-    PermissionDenied,
     ResourceExhausted,
-    Unauthenticated,
     Unavailable,
 )
 from interbank.camt053 import Camt053Encoder, Version
@@ -45,6 +42,7 @@ from nodes.common.clock import clock
 from nodes.http_server.statements import download, read_parts
 from nodes.web.base.amounts import read_amount
 from nodes.web.base.cookies import has_till_cookie
+from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import live, page, receipt, redirect, render
 from nodes.web.base.problems import localize
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
@@ -187,18 +185,12 @@ async def transact(
 
     On success, a receipt replaces the form. Otherwise only the form's message and payment ID are replaced.
     """
-    try:
+    with errors_in_form(request, "account_answer.html.j2", payment_id=order.payment_id):
         response = await _send(console, session, order)
         if isinstance(response, pb.RefundResponse) and response.HasField("duplicate"):
             duplicate = response.duplicate
             return page(request, "account_answer.html.j2", 409, duplicate=duplicate, payment_id=order.payment_id)
         result = TransactionResult.from_proto(response.payment)
-    except (Unauthenticated, PermissionDenied):
-        raise
-    except ClientError as error:
-        problem = localize(error)
-        context = {"problem": problem, "is_unknown": error.may_have_moved, "payment_id": order.payment_id}
-        return page(request, "account_answer.html.j2", problem.status, **context)
     if result.outcome == "declined":
         return page(request, "account_answer.html.j2", 402, declined=result, payment_id=new_payment_id())
     line = f"{order.action} {order.original_id}" + (f" {result.amount}" if order.has_amount else "")

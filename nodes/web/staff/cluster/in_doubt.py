@@ -14,7 +14,7 @@ from urllib.parse import urlencode
 from fastapi import APIRouter, Form, Query, Request, Response
 from pydantic import BaseModel, Field
 
-from interbank import ClientError, InvalidArgument, NotFound, PermissionDenied, Unauthenticated, Unavailable
+from interbank import InvalidArgument, NotFound, Unavailable
 from interbank.deadlines import deadlines
 from interbank.names import format_transaction_id
 from interbank.v1 import bank_pb2
@@ -22,7 +22,7 @@ from interbank.v1 import operator_pb2 as pb
 from nodes.core.ledger import counterparty_bank
 from nodes.core.models import Kind
 from nodes.core.validation import ValidationError, format_payment_id, parse_payment_id
-from nodes.http_server.problems import to_problem
+from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import page, receipt
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
@@ -145,7 +145,7 @@ async def act(
     On success, a receipt replaces the form. Otherwise only the form's message is replaced.
     """
     inquiry = None
-    try:
+    with errors_in_form(request, "in_doubt_answer.html.j2"):
         if order.verb == "retry":
             retry = pb.RetryInDoubtRequest(bank=bank, payment_id=payment_id, reason=order.reason)
             inquiry = await session.call(console, retry, deadlines.attempt_s)
@@ -158,11 +158,6 @@ async def act(
             await session.call(console, resolve, deadlines.attempt_s)
             options = f"--{order.verb}", "--reason", order.reason, "--by", session.user
             arguments = ["resolve", bank, format_transaction_id(key.payment_id, key.payer), *options]
-    except (Unauthenticated, PermissionDenied):
-        raise
-    except ClientError as error:
-        problem = to_problem(error)
-        return page(request, "in_doubt_answer.html.j2", problem.status, problem=problem)
     command = shlex.join(["./cluster", "indoubt", *arguments])
     context = {"bank": bank, "payment_id": payment_id, "order": order, "inquiry": inquiry, "command": command}
     return receipt(request, "in_doubt_receipt.html.j2", **context)

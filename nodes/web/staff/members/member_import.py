@@ -17,10 +17,10 @@ from interbank.deadlines import deadlines
 from interbank.v1 import admin_pb2 as pb
 from nodes.presentation.users import summarize_import
 from nodes.spreadsheets.members_file import read_members
+from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import page, receipt
 from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import CurrentConsole
-from nodes.web.staff.members.user_tasks import answer_task
 
 _LIST_BYTES_MAX = 750_000
 """Even if it cannot be compressed, such a list fits into a field of a form, and into a request to the gateway."""
@@ -65,7 +65,7 @@ async def import_members(request: Request, console: CurrentConsole, session: Cur
     form = await request.form()
     packed, reason, password = (str(form.get(name, "")) for name in ("members", "reason", "operator_password"))
 
-    async def add() -> Response:
+    with errors_in_form(request, "user_tasks_answer.html.j2"):
         try:
             content = zlib.decompressobj().decompress(urlsafe_b64decode(packed), _LIST_BYTES_MAX)
             members = pb.PreviewUserImportRequest.FromString(content).members
@@ -76,5 +76,3 @@ async def import_members(request: Request, console: CurrentConsole, session: Cur
         report = await session.call(console, wanted, timeout_s)
         summary = summarize_import(members, report.verdicts, console.config.currency)
         return receipt(request, "member_import_done.html.j2", groups=summary.groups)
-
-    return await answer_task(request, add(), "")

@@ -5,10 +5,10 @@ from typing import Annotated
 from fastapi import APIRouter, Form, Request, Response
 from pydantic import BaseModel, SecretStr
 
-from interbank import ClientError, InvalidArgument, PermissionDenied, Unauthenticated
+from interbank import InvalidArgument
 from interbank.v1 import payout_pb2 as pb
-from nodes.http_server.problems import to_problem
-from nodes.web.base.pages import load_page, page
+from nodes.web.base.forms import errors_in_form
+from nodes.web.base.pages import load_page
 from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import CurrentConsole
 from nodes.web.staff.members.users import UserName
@@ -40,11 +40,6 @@ async def set_iban(
             raise InvalidArgument("enter an IBAN")
         change.iban, change.holder, change.bank = order.iban, order.holder, order.bank
         change.operator_password = order.operator_password.get_secret_value()
-    try:
+    with errors_in_form(request, "users_answer.html.j2"):
         await session.call(console, change)
-    except (Unauthenticated, PermissionDenied):
-        raise
-    except ClientError as error:
-        problem = to_problem(error)
-        return page(request, "users_answer.html.j2", problem.status, problem=problem)
     return load_page(f"/users/{name}")

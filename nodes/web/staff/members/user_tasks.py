@@ -4,7 +4,6 @@ Each form is one call to the gateway, and therefore one proposal. The form conta
 sending it again completes the steps that are left.
 """
 
-from collections.abc import Awaitable
 from typing import Annotated, Literal
 from uuid import uuid4
 
@@ -13,12 +12,12 @@ from google.protobuf.json_format import MessageToJson, Parse, ParseError
 from pydantic import BaseModel, Field, SecretStr
 from starlette.datastructures import UploadFile
 
-from interbank import ClientError, InvalidArgument, NotFound, PermissionDenied, Unauthenticated
+from interbank import InvalidArgument, NotFound
 from interbank.deadlines import deadlines
 from interbank.v1 import access_pb2, account_pb2, payment_pb2
 from interbank.v1 import admin_pb2 as pb
-from nodes.http_server.problems import to_problem
 from nodes.spreadsheets.leavers_file import UnreadableList, read_leavers
+from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import load_page, page, receipt
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
@@ -73,7 +72,7 @@ async def add_merchant(
     def parse(field: str, text: str) -> int | None:
         return parse_field_amount(field, text, console.config.currency) if text else None
 
-    async def add() -> Response:
+    with errors_in_form(request, "user_tasks_answer.html.j2", name=order.name):
         addition = pb.AddUserRequest(
             name=order.name,
             role=access_pb2.ROLE_CUSTOMER,
@@ -91,8 +90,6 @@ async def add_merchant(
         )
         added = await session.call(console, addition, deadlines.slow_call_s)
         return receipt(request, "user_tasks_receipt.html.j2", done="Added", user=added.user, report=added)
-
-    return await answer_task(request, add(), order.name)
 
 
 @router.get("/{name}/lost-phone")
@@ -113,8 +110,7 @@ async def replace_login(
     order: Annotated[_Order, Form()],
 ) -> Response:
     """Secure a member's account, and create an activation link."""
-
-    async def secure() -> Response:
+    with errors_in_form(request, "user_tasks_answer.html.j2", name=name):
         securing = pb.SecureUserRequest(
             name=name,
             invite=True,
@@ -126,8 +122,6 @@ async def replace_login(
         report = await session.call(console, securing, timeout_s)
         done = "Replaced the login of"
         return receipt(request, "user_tasks_receipt.html.j2", done=done, user=report.user, report=report)
-
-    return await answer_task(request, secure(), name)
 
 
 @router.get("/{name}/leave")
@@ -151,8 +145,7 @@ async def offboard(
     order: Annotated[_Departure, Form()],
 ) -> Response:
     """Let a member leave, and then load the member's page, which shows the payout."""
-
-    async def leave() -> Response:
+    with errors_in_form(request, "user_tasks_answer.html.j2", name=name):
         if len(order.bank) != len(order.amount_minor):
             raise InvalidArgument("the form is incomplete: reload the page")
         departure = pb.OffboardUserRequest(name=name, reason=order.reason, idempotency_key=order.idempotency_key)
@@ -163,8 +156,6 @@ async def offboard(
         timeout_s = deadlines.slow_call_s
         left = await session.call(console, departure, timeout_s)
         return load_page(f"/users/{left.user.name}")
-
-    return await answer_task(request, leave(), name)
 
 
 @router.get("/_leave/list", dependencies=[requires_role_for(pb.PreviewOffboardingRequest)])
@@ -199,7 +190,7 @@ async def offboard_leavers(request: Request, console: CurrentConsole, session: C
     # As a parameter, the form would be read before the session has raised the limit on the size of the body.
     form = await request.form()
 
-    async def leave() -> Response:
+    with errors_in_form(request, "user_tasks_answer.html.j2"):
         try:
             leavers = Parse(str(form.get("leavers", "")), pb.OffboardUsersRequest()).leavers
         except ParseError:
@@ -215,22 +206,8 @@ async def offboard_leavers(request: Request, console: CurrentConsole, session: C
         count = len(leavers) - len(report.left_out)
         return receipt(request, "user_tasks_left.html.j2", count=count, left_out=report.left_out)
 
-    return await answer_task(request, leave(), "")
-
 
 async def _require_user(console: Console, session: Session, name: str) -> pb.User:
     if (user := await find_user(console, session, name)) is None:
         raise NotFound("there is no such user")
     return user
-
-
-async def answer_task(request: Request, submission: Awaitable[Response], name: str) -> Response:
-    """Return the response to a submitted form. If the gateway reports an error, the form stays and shows it."""
-    try:
-        return await submission
-    except (Unauthenticated, PermissionDenied):
-        raise
-    except ClientError as error:
-        problem, is_invalid = to_problem(error), isinstance(error, InvalidArgument)
-        context = {"problem": problem, "message": error.message, "name": "" if is_invalid else name}
-        return page(request, "user_tasks_answer.html.j2", problem.status, **context)

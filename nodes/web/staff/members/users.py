@@ -14,7 +14,7 @@ from uuid import uuid4
 from fastapi import APIRouter, Form, Query, Request, Response
 from pydantic import BaseModel, BeforeValidator, Field, SecretStr
 
-from interbank import ApiKey, ClientError, InvalidArgument, NotFound, PermissionDenied, Unauthenticated
+from interbank import ApiKey, InvalidArgument, NotFound
 from interbank.deadlines import deadlines
 from interbank.money import format_amount, parse_amount
 from interbank.names import fold_user, normalize_user, split_account
@@ -22,8 +22,8 @@ from interbank.v1 import admin_pb2 as pb
 from interbank.v1 import api_key_pb2, payout_pb2
 from nodes.core.users.merchants import parse_merchant
 from nodes.core.users.registry import Merchant
-from nodes.http_server.problems import to_problem
 from nodes.web.base.demo_users import has_supplied_password
+from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import load_page, page, receipt
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
@@ -252,7 +252,7 @@ async def change_user(
     """
     if not order.verb:
         raise InvalidArgument("the form does not say what to change")
-    try:
+    with errors_in_form(request, "users_answer.html.j2"):
         fields, arguments = await _translate(console, name, order)
         fields |= {"name": name, "reason": order.reason, "idempotency_key": order.idempotency_key}
         report: pb.AddUserResponse | pb.SecureUserResponse | pb.ChangeUserResponse
@@ -265,11 +265,6 @@ async def change_user(
         else:
             change = pb.ChangeUserRequest(**fields, operator_password=order.operator_password.get_secret_value())
             report = await session.call(console, change)
-    except (Unauthenticated, PermissionDenied):
-        raise
-    except ClientError as error:
-        problem = to_problem(error)
-        return page(request, "users_answer.html.j2", problem.status, problem=problem)
     user = report.user
     if user.name == session.user and not user.sessions:
         session.has_ended = True  # at once, and so that an outage does not revive it

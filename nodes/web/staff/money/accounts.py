@@ -11,12 +11,9 @@ from fastapi import APIRouter, Form, Query, Request, Response
 from pydantic import BaseModel, BeforeValidator
 
 from interbank import (
-    ClientError,
     InvalidArgument,
     NotFound,
-    PermissionDenied,
     TransactionResult,
-    Unauthenticated,
     Unavailable,
 )
 from interbank.csv_writer import Amount, Dialect, Row
@@ -26,8 +23,8 @@ from interbank.money import parse_amount
 from interbank.names import fold_bank, split_account
 from interbank.v1 import account_pb2 as pb
 from interbank.v1.payment_pb2 import AccountStatus, TransactionKind
-from nodes.http_server.problems import to_problem
 from nodes.http_server.statements import RowPages, download_csv
+from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import page, receipt
 from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import CurrentConsole
@@ -179,7 +176,7 @@ async def change_account(
     On success, a receipt replaces the form. Otherwise only the form's message and payment ID are replaced.
     """
     kind = {"": "unspecified", "withdraw": "withdrawal"}.get(order.verb, order.verb)
-    try:
+    with errors_in_form(request, "accounts_answer.html.j2", payment_id=order.payment_id):
         change = pb.ChangeAccountRequest(
             payment_id=order.payment_id,
             kind=TransactionKind.Value(f"TRANSACTION_KIND_{kind.upper()}"),
@@ -191,12 +188,6 @@ async def change_account(
         )
         response = await session.call(console, change, deadlines.attempt_s)
         result = TransactionResult.from_proto(response.payment)
-    except (Unauthenticated, PermissionDenied):
-        raise
-    except ClientError as error:
-        problem = to_problem(error)
-        context = {"problem": problem, "is_unknown": error.may_have_moved, "payment_id": order.payment_id}
-        return page(request, "accounts_answer.html.j2", problem.status, **context)
     if result.outcome == "declined":
         return page(
             request, "accounts_answer.html.j2", 402, declined=response.payment, payment_id=new_payment_id()

@@ -1,19 +1,18 @@
 """The Drawers screen, on which the office sees the cashiers' cash, records a hand-in and changes a float."""
 
-from collections.abc import Awaitable
 from typing import Annotated
 
 from fastapi import APIRouter, Form, Request, Response
 from pydantic import BaseModel, Field
 
-from interbank import ClientError, NotFound, PermissionDenied, Unauthenticated, Unavailable
+from interbank import NotFound, Unavailable
 from interbank.deadlines import deadlines
 from interbank.models import new_payment_id
 from interbank.money import PAYMENT_MAX, format_amount
 from interbank.v1 import account_pb2
 from interbank.v1 import cash_pb2 as pb
 from interbank.v1.payment_pb2 import Payment
-from nodes.http_server.problems import to_problem
+from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import page, receipt
 from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import CurrentConsole
@@ -71,15 +70,12 @@ async def hand_in(
     order: Annotated[_HandIn, Form()],
 ) -> Response:
     """Record a hand-in. It is safe to repeat."""
-
-    async def send() -> Payment:
+    with errors_in_form(request, "accounts_answer.html.j2", payment_id=order.payment_id):
         amount_minor = parse_positive_amount(order.amount, console.config.currency)
         change = pb.HandInCashRequest(account=account, previous_id=order.previous_id, reason=order.reason)
         change.amount_minor = -amount_minor if order.is_to_cashier else amount_minor
         done = await session.call(console, change, deadlines.attempt_s)
-        return done.payment
-
-    return await _answer(request, send(), order, account, "Recorded the cash of")
+    return _answer(request, done.payment, account, "Recorded the cash of")
 
 
 @router.post("/{account}/float", dependencies=[requires_role_for(pb.ResizeFloatRequest)])
@@ -91,8 +87,7 @@ async def resize_float(
     order: Annotated[_Resizing, Form()],
 ) -> Response:
     """Raise or lower a float. It is safe to repeat."""
-
-    async def send() -> Payment:
+    with errors_in_form(request, "accounts_answer.html.j2", payment_id=order.payment_id):
         change = pb.ResizeFloatRequest(
             payment_id=order.payment_id,
             account=account,
@@ -101,23 +96,11 @@ async def resize_float(
             reason=order.reason,
         )
         done = await session.call(console, change, deadlines.attempt_s)
-        return done.payment
-
-    return await _answer(request, send(), order, account, "Changed the float of")
+    return _answer(request, done.payment, account, "Changed the float of")
 
 
-async def _answer(
-    request: Request, sending: Awaitable[Payment], order: _Order, account: str, done: str
-) -> Response:
-    """Replace the form with a receipt, or show the error or the decline inside the form."""
-    try:
-        payment = await sending
-    except (Unauthenticated, PermissionDenied):
-        raise
-    except ClientError as error:
-        problem = to_problem(error)
-        context = {"problem": problem, "is_unknown": error.may_have_moved, "payment_id": order.payment_id}
-        return page(request, "accounts_answer.html.j2", problem.status, **context)
+def _answer(request: Request, payment: Payment, account: str, done: str) -> Response:
+    """Replace the form with a receipt, or show the decline inside the form."""
     if payment.reason:
         return page(request, "accounts_answer.html.j2", 402, declined=payment, payment_id=new_payment_id())
     return receipt(request, "drawers_receipt.html.j2", title=f"{done} {account}", account=account, payment=payment)

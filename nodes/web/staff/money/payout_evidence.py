@@ -10,10 +10,11 @@ from interbank.deadlines import deadlines
 from interbank.v1 import payout_pb2 as pb
 from nodes.presentation import payout_evidence as evidence_words
 from nodes.presentation import payouts as words
+from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import load_page, page
 from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import CurrentConsole
-from nodes.web.staff.money.payouts import answer_in_form, read_evidence
+from nodes.web.staff.money.payouts import read_evidence
 from nodes.web.staff.money.top_ups import WORDS, digest_of
 
 _Bank = Annotated[str, Query(pattern="^[A-Za-z0-9_-]*$")]
@@ -53,8 +54,7 @@ async def resolve_debits(
     bank: _Bank = "",
 ) -> Response:
     """Record whom the ticked debits have paid, and close them. It is safe to repeat."""
-
-    async def resolve() -> Response:
+    with errors_in_form(request, "payouts_answer.html.j2"):
         order = _to_request(form, console.config.currency)
         if form.all_entries or form.all_in_doubt:
             found = await read_evidence(console, session, bank)
@@ -68,8 +68,6 @@ async def resolve_debits(
             raise InvalidArgument("tick at least one entry")
         await session.call(console, order, deadlines.slow_call_s)
         return load_page("/payouts")
-
-    return await answer_in_form(request, resolve())
 
 
 def _to_request(form: _Form, currency: str) -> pb.ResolveDebitsRequest:

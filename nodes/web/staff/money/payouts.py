@@ -4,7 +4,7 @@ The gateway decides who is paid and what may be done (`nodes.gateway.services.pa
 JavaScript, and the form that downloads a file must, because htmx cannot save a response.
 """
 
-from collections.abc import Awaitable, Iterable
+from collections.abc import Iterable
 from typing import Annotated, NamedTuple
 from zoneinfo import ZoneInfo
 
@@ -24,6 +24,7 @@ from nodes.presentation import payout_spreadsheet
 from nodes.presentation import payouts as words
 from nodes.presentation.payout_evidence import NO_ORDER_WAITS, parse_loss
 from nodes.presentation.reconciliation import name_period
+from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import load_page, page
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
@@ -106,17 +107,6 @@ async def _name_periods(console: Console, session: Session) -> dict[int, str]:
     return {window.number: name_period(window, zone) for window in listed.windows if window.HasField("closed_at")}
 
 
-async def answer_in_form(request: Request, response: Awaitable[Response], **context: object) -> Response:
-    """Return ``response``, or show its error inside the form."""
-    try:
-        return await response
-    except (Unauthenticated, PermissionDenied):
-        raise
-    except ClientError as error:
-        problem = to_problem(error)
-        return page(request, "payouts_answer.html.j2", problem.status, problem=problem, **context)
-
-
 @router.get("/payouts")
 async def show_payouts(
     request: Request, console: CurrentConsole, session: CurrentSession, after: str = ""
@@ -177,8 +167,7 @@ async def plan_run(
     A plan can differ from its preview. Without a second approver, nobody else would read it, so the operator gets
     the run's page, and starts it there.
     """
-
-    async def plan() -> Response:
+    with errors_in_form(request, "payouts_answer.html.j2", bank=bank):
         order = pb.PlanPayoutRunRequest(bank=bank, window=window, excluded_accounts=excluded)
         planned = await session.call(console, order, deadlines.slow_call_s)
         if not (await _list_proposals(console, session)).second_approver:
@@ -187,8 +176,6 @@ async def plan_run(
             return await _start(console, session, planned.run.id)
         except PasskeyPrompt as prompt:  # The passkey confirms this run's ID, so the repeat must not plan another.
             raise PasskeyPrompt(prompt.ceremony, prompt.options, f"/payouts/{planned.run.id}/start") from None
-
-    return await answer_in_form(request, plan(), bank=bank)
 
 
 @router.post("/payouts/resolve", dependencies=[requires_role_for(pb.ResolvePayoutsRequest)])
@@ -204,8 +191,7 @@ async def resolve_payouts(  # noqa: PLR0913, PLR0917 - the fields of the form
     reason: Annotated[str, Form()] = "",
 ) -> Response:
     """Resolve the ticked payouts, or all of the run ``whole_run``. It is safe to repeat."""
-
-    async def resolve() -> Response:
+    with errors_in_form(request, "payouts_answer.html.j2", unrelated_debits=unrelated_debit):
         name = f"PAYOUT_RESOLUTION_{resolution.removesuffix('_in_cash').upper()}"
         if not (payout or whole_run) or name not in pb.PayoutResolution.keys():  # noqa: SIM118 - not a dict
             raise InvalidArgument("tick at least one payout, and choose what has become of it")
@@ -225,8 +211,6 @@ async def resolve_payouts(  # noqa: PLR0913, PLR0917 - the fields of the form
         resolved = await session.call(console, order, deadlines.slow_call_s)
         run_ids = {payout.run_id for payout in resolved.payouts}
         return load_page(f"/payouts/{run_ids.pop()}".rstrip("/") if len(run_ids) == 1 else "/payouts")
-
-    return await answer_in_form(request, resolve(), unrelated_debits=unrelated_debit)
 
 
 async def _render_run(
@@ -276,7 +260,8 @@ async def start_run(
     confirmation: Annotated[str, Form()] = "",
 ) -> Response:
     """Start a planned run or finish an interrupted one, or propose to. It is safe to repeat."""
-    return await answer_in_form(request, _start(console, session, run_id, confirmation))
+    with errors_in_form(request, "payouts_answer.html.j2"):
+        return await _start(console, session, run_id, confirmation)
 
 
 @router.post("/payouts/{run_id}/abandon", dependencies=[requires_role_for(pb.AbandonPayoutRunRequest)])
@@ -284,13 +269,10 @@ async def abandon_run(
     request: Request, console: CurrentConsole, session: CurrentSession, run_id: _RunId
 ) -> Response:
     """Seal an interrupted run with what it has withdrawn, or propose to. It is safe to repeat."""
-
-    async def abandon() -> Response:
+    with errors_in_form(request, "payouts_answer.html.j2"):
         order = pb.AbandonPayoutRunRequest(run_id=run_id)
         await session.call(console, order, deadlines.slow_call_s)
         return load_page(f"/payouts/{run_id}")
-
-    return await answer_in_form(request, abandon())
 
 
 @router.post("/payouts/{run_id}/file", dependencies=[requires_role_for(pb.DownloadPayoutFileRequest)])

@@ -6,13 +6,13 @@ from typing import Annotated
 from fastapi import APIRouter, Form, Request, Response
 from pydantic import BaseModel
 
-from interbank import ClientError, NotFound, PaymentView, PermissionDenied, Unauthenticated
+from interbank import NotFound, PaymentView
 from interbank.deadlines import deadlines
 from interbank.models import new_payment_id
 from interbank.money import format_amount
 from interbank.v1.account_pb2 import ListAccountsRequest, ReversePaymentRequest
 from interbank.v1.operator_pb2 import TracePaymentRequest
-from nodes.http_server.problems import to_problem
+from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import page, receipt
 from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import CurrentConsole
@@ -68,7 +68,7 @@ async def reverse_payment(
     order: Annotated[_Order, Form()],
 ) -> Response:
     """Order the refund once. A receipt replaces the form, and a decline gives the form a new payment ID."""
-    try:
+    with errors_in_form(request, "reversals_answer.html.j2", payment_id=order.payment_id):
         reversal = ReversePaymentRequest(
             payment_id=order.payment_id,
             original_id=transaction_id,
@@ -76,12 +76,6 @@ async def reverse_payment(
             memo=order.reason,
         )
         response = await session.call(console, reversal, deadlines.attempt_s)
-    except (Unauthenticated, PermissionDenied):
-        raise
-    except ClientError as error:
-        problem = to_problem(error)
-        context = {"problem": problem, "is_unknown": error.may_have_moved, "payment_id": order.payment_id}
-        return page(request, "reversals_answer.html.j2", problem.status, **context)
     refund = PaymentView.from_proto(response.payment)
     if refund.outcome == "declined":
         return page(request, "reversals_answer.html.j2", 402, declined=response, payment_id=new_payment_id())

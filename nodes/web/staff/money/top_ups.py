@@ -6,7 +6,7 @@ operator gets a new preview instead. After an interruption, that preview shows w
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Callable, Collection
 from hashlib import sha256
 from typing import NamedTuple
 
@@ -14,7 +14,7 @@ from fastapi import APIRouter, Request, Response
 from google.protobuf.message import Message
 from starlette.datastructures import FormData, UploadFile
 
-from interbank import ClientError, InvalidArgument, PermissionDenied, Unauthenticated
+from interbank import InvalidArgument
 from interbank.deadlines import deadlines
 from interbank.money import parse_amount
 from interbank.names import payment_id_from_key
@@ -26,8 +26,8 @@ from nodes.bank_statements.archives import File
 from nodes.bank_statements.upload import read_upload
 from nodes.core.closed_loop.bank_transfers import State
 from nodes.core.models import Kind
-from nodes.http_server.problems import to_problem
 from nodes.spreadsheets.funding_file import read_funding_file
+from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import page
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
@@ -72,24 +72,15 @@ async def show_top_ups(
 @router.post("/statement", dependencies=[requires_role_for(pb.ImportStatementRequest)])
 async def upload_statement(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Preview bank statements, or import them if the operator has confirmed that preview."""
-    return await answer_in_form(request, _import_statement(request, console, session))
+    with errors_in_form(request, "top_ups_answer.html.j2"):
+        return await _import_statement(request, console, session)
 
 
 @router.post("/list", dependencies=[requires_role_for(funding_pb2.RunBatchRequest)])
 async def upload_list(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Preview a CSV file of deposits or withdrawals, or run it if the operator has confirmed that preview."""
-    return await answer_in_form(request, _run_batch(request, console, session))
-
-
-async def answer_in_form(request: Request, response: Awaitable[Response]) -> Response:
-    """Return ``response``, or show its error inside the form, which keeps its file."""
-    try:
-        return await response
-    except (Unauthenticated, PermissionDenied):
-        raise
-    except ClientError as error:
-        problem = to_problem(error)
-        return page(request, "top_ups_answer.html.j2", problem.status, problem=problem)
+    with errors_in_form(request, "top_ups_answer.html.j2"):
+        return await _run_batch(request, console, session)
 
 
 async def _read_files(form: FormData) -> list[File]:

@@ -18,10 +18,11 @@ from interbank.v1 import bank_statement_pb2 as pb
 from nodes.bank_statements.transfers import DISPOSITIONS
 from nodes.core.closed_loop.transfer_resolutions import SEVERAL_MAX
 from nodes.presentation.cautions import CHECK_LISTED_CREDITS, warn_of_dismissals
+from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import load_page, page
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
-from nodes.web.staff.money.top_ups import KINDS, WORDS, answer_in_form, digest_of
+from nodes.web.staff.money.top_ups import KINDS, WORDS, digest_of
 from nodes.web.staff.people import load_owners
 
 _CANDIDATES_MAX = 20
@@ -116,8 +117,7 @@ async def resolve_several(
     request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[_Confirmation, Form()]
 ) -> Response:
     """Credit or dismiss the entries that the page showed. It is safe to repeat."""
-
-    async def resolve() -> Response:
+    with errors_in_form(request, "top_ups_answer.html.j2"):
         chosen = await _choose(console, session, form)
         if chosen.digest != form.shown:
             return load_page(f"/top-ups/several?{urlencode([*form.as_pairs(), ('changed', 'true')])}")
@@ -130,8 +130,6 @@ async def resolve_several(
             context = {"declined": done.declined, "credited": len(order.transfers) - len(done.declined)}
             return page(request, "top_ups_declined.html.j2", 200, **context, **WORDS)
         return load_page("/top-ups")
-
-    return await answer_in_form(request, resolve())
 
 
 @router.get("/{transfer_id}")
@@ -175,13 +173,10 @@ async def resolve_transfer(  # noqa: PLR0913, PLR0917 - the fields of the form
     disposition: Annotated[int, Form(ge=0, le=max(DISPOSITIONS))] = 0,
 ) -> Response:
     """Credit a transfer to ``account``, or dismiss it as ``disposition`` says. It is safe to repeat."""
-
-    async def resolve() -> Response:
+    with errors_in_form(request, "top_ups_answer.html.j2"):
         order = pb.ResolveTransferRequest(
             id=transfer_id, account=account, reason=reason, despite_reversal=despite_reversal
         )
         order.disposition = pb.TransferDisposition.ValueType(disposition)
         await session.call(console, order, deadlines.slow_call_s)
         return load_page(f"/top-ups/{transfer_id}")
-
-    return await answer_in_form(request, resolve())

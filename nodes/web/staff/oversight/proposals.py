@@ -11,12 +11,12 @@ from urllib.parse import urlencode
 
 from fastapi import APIRouter, Path, Query, Request, Response
 
-from interbank import ClientError, NotFound, PaymentView, PermissionDenied, Unauthenticated
+from interbank import NotFound, PaymentView
 from interbank.deadlines import deadlines
 from interbank.v1 import operator_pb2
 from interbank.v1 import proposal_pb2 as pb
 from nodes.http_server.gateway import Proposed
-from nodes.http_server.problems import to_problem
+from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import load_page, page, receipt
 from nodes.web.base.sessions import CurrentSession, Session
 from nodes.web.base.state import Console, CurrentConsole
@@ -139,12 +139,6 @@ async def reject(
 
 async def _show_result(request: Request, call: Awaitable[object], link: str) -> Response:
     """Load the proposal's page, which explains every result, unless the gateway has not answered."""
-    try:
-        with suppress(NotFound):
-            await call
-    except (Unauthenticated, PermissionDenied):
-        raise
-    except ClientError as error:
-        problem = to_problem(error)
-        return page(request, "proposals_answer.html.j2", problem.status, problem=problem, link=link)
+    with errors_in_form(request, "proposals_answer.html.j2", link=link), suppress(NotFound):
+        await call
     return load_page(link)
