@@ -1,6 +1,7 @@
 """The growth benchmark publishes each table separately, and survives a failed section."""
 
 import pytest
+from click.testing import CliRunner
 
 from nodes.common.errors import CommandError
 from tests.benchmarks.growth import __main__ as growth
@@ -36,12 +37,19 @@ def test_a_failed_section_loses_no_figure_and_a_later_run_finds_them_all(tmp_pat
     assert growth.Results(tmp_path / "figures.json").figures(sections) == FIGURES
 
 
-def test_the_comparison_is_published_apart_from_the_other_tables():
-    ratio = Figure("Duration relative to the other checkout's", 5000, 2, at_most=1)
+def test_each_table_is_published_apart_and_without_its_targets():
+    peak = Figure("Peak memory (MB)", 5000, 401, "large", at_most=400)
     page = growth.PAGE.read_text(encoding="utf-8")
     for store in ("sqlite", "postgresql"):
         page = growth.publish_table(page, f"measured-{store}", store, FIGURES, "Measured earlier.")
-    page = growth.publish_table(page, "compared", "sqlite", [ratio], "Compared today.")
+    page = growth.publish_table(page, "closed-loop", "sqlite", [peak], "Measured today.")
     page = growth.publish_table(page, "recover-bank", "sqlite", FIGURES, "Recovered today.")
-    assert f"| {ratio.title} | 2 | ≤ 1: **missed** |" in page
+    assert f"| {peak.title} | 401 | large |" in page
+    assert "Target" not in page
     assert page.count("Measured earlier.") == 2
+
+
+def test_a_comparison_with_another_checkout_is_not_published(tmp_path):
+    result = CliRunner().invoke(growth.main, ["--publish", "--against", str(tmp_path)])
+    assert result.exit_code == 2
+    assert "omit --publish or --against" in result.output
