@@ -42,6 +42,7 @@ from nodes.core.history.records import (
 )
 from nodes.core.models import Decision
 from nodes.core.process_names import GATEWAY
+from nodes.rpc.calls import Response, UnaryRequest
 from nodes.storage.copy import copy_node
 from nodes.storage.errors import CorruptDatabase, DamagedPage, NotInChain
 from nodes.storage.gateway_changes import RowChange
@@ -74,22 +75,10 @@ class DamagedNode(DamagedPage):
 
 
 class NodeClient(Protocol):
-    """The RPCs that an audit calls on a node. Each method raises `interbank.ClientError` if the call fails."""
+    """A connection to a running node."""
 
-    def take_snapshot(self, *, retain_state: bool, allow_absent: bool) -> operator_pb2.CreateSnapshotResponse:
-        """Take a consistent snapshot of all nodes. This is called only on the gateway."""
-
-    def read_state(self, request: pb.ReadSnapshotRequest) -> pb.ReadSnapshotResponse:
-        """Return one page of the node's mutable state as of a snapshot."""
-
-    def read_records(self, after: int, until: int) -> pb.ReadRecordsResponse:
-        """Return the first page of the records with sequences in (after, until]."""
-
-    def read_chain(self, after: int, until: int) -> pb.ReadChainResponse:
-        """Return the first page of the chain entries with numbers in (after, until]."""
-
-    def find_records(self, request: pb.FindRecordsRequest) -> pb.FindRecordsResponse:
-        """Return the first page of the decisions related to some payment IDs. Only the gateway serves this."""
+    def call(self, request: UnaryRequest[Response], timeout_s: float | None = None) -> Response:
+        """Call the RPC that takes ``request``. Raises `interbank.ClientError`."""
 
 
 @contextmanager
@@ -177,11 +166,15 @@ async def download_ledger(client: NodeClient, bank: str, target: Database) -> No
         raise Internal(escape_unprintable(f"the ledger of {bank} cannot be copied: {cause}")) from error
 
 
+def _fetch(client: NodeClient, request: UnaryRequest[Response]) -> Response:
+    return client.call(request, deadlines.slow_call_s)
+
+
 async def _create_snapshot(client: NodeClient, number: int) -> pb.ReadSnapshotResponse:
     deadline_s = time.monotonic() + _DEAD_STREAM_S
     while True:
         try:
-            return client.read_state(pb.ReadSnapshotRequest(snapshot_number=number, create=True))
+            return _fetch(client, pb.ReadSnapshotRequest(snapshot_number=number, create=True))
         except FailedPrecondition:
             if time.monotonic() >= deadline_s:
                 raise
@@ -193,7 +186,7 @@ def _read_states(
 ) -> "tuple[operator_pb2.CreateSnapshotResponse, dict[str, _RemoteReader], dict[str, str]]":
     """Take a snapshot, and read the mutable state at once: nodes retain it only for the newest snapshots."""
     for _ in range(_SNAPSHOT_ATTEMPTS):
-        snapshot = gateway.take_snapshot(retain_state=True, allow_absent=True)
+        snapshot = _fetch(gateway, operator_pb2.CreateSnapshotRequest(retain_state=True, allow_absent=True))
         if unknown := [bank.bank for bank in snapshot.banks if bank.bank not in banks]:
             raise NotFound(f"the gateway has banks that are not configured here: {', '.join(unknown)}")
         nodes = {GATEWAY: _RemoteReader(GATEWAY, gateway, snapshot, snapshot.head)}
@@ -213,7 +206,7 @@ def _fetch_side_tables(gateway: NodeClient) -> dict[str, list[Any]]:
     tables: dict[str, list[Any]] = {}
     cursor = b""
     while True:
-        response = gateway.read_state(pb.ReadSnapshotRequest(tables_from=cursor))
+        response = _fetch(gateway, pb.ReadSnapshotRequest(tables_from=cursor))
         try:
             page = with_types(msgpack.decode(response.page, type=list[RowChange]))
         except DecodeError as error:
@@ -227,7 +220,7 @@ def _fetch_side_tables(gateway: NodeClient) -> dict[str, list[Any]]:
 
 def _fetch_summaries(gateway: NodeClient) -> Iterator[bytes]:
     def fetch(after: TurnoverKey) -> SummaryPage:
-        response = gateway.read_state(pb.ReadSnapshotRequest(summaries_after=pb.TurnoverKey(**after._asdict())))
+        response = _fetch(gateway, pb.ReadSnapshotRequest(summaries_after=pb.TurnoverKey(**after._asdict())))
         return _decode(GATEWAY, response.page, SummaryPage)
 
     with Progress("reading the gateway's sums") as progress:
@@ -241,7 +234,7 @@ def _check_derived_tables(gateway: NodeClient) -> list[str]:
     with Progress("checking the gateway's indexes") as progress:
         cursor = b""
         while True:
-            response = gateway.read_state(pb.ReadSnapshotRequest(check_from=cursor))
+            response = _fetch(gateway, pb.ReadSnapshotRequest(check_from=cursor))
             if response.check_errors or not response.next_check_from:
                 return list(map(escape_unprintable, response.check_errors))
             cursor = response.next_check_from
@@ -296,7 +289,7 @@ class _RemoteReader:
         self._patience_s += _PATIENCE_PER_DECISION_S * snapshot.head.last_sequence
         request = pb.ReadSnapshotRequest(snapshot_number=snapshot.snapshot_number)
         while request.start or not self.state:
-            response = self._call(client.read_state, request)
+            response = self._call(request)
             self.state.append(self._decode(response.page, StatePage))
             request.start = response.next_start
 
@@ -305,7 +298,7 @@ class _RemoteReader:
         with Progress(f"verifying the database of {self.name}") as progress:
             previous, first = 0, 1
             while first > previous:
-                response = self._call(self._client.read_state, pb.ReadSnapshotRequest(verify_from=first))
+                response = self._call(pb.ReadSnapshotRequest(verify_from=first))
                 if response.damage:
                     raise DamagedNode(self.name, response.damage)
                 previous, first = first, response.next_verify_from
@@ -315,7 +308,8 @@ class _RemoteReader:
         """Skip the history up to a chain entry. Raises `NotInChain`."""
         found: Sequence[ChainHead] = [genesis_head(self.name)]
         if 0 < start.number <= self._head.number:
-            found = self._decode(self._client.read_chain(start.number - 1, start.number).page, ChainPage).entries
+            request = pb.ReadChainRequest(after=start.number - 1, until=start.number)
+            found = self._decode(_fetch(self._client, request).page, ChainPage).entries
         if start not in found:
             raise NotInChain(self.name, start)
         self._start = start
@@ -377,7 +371,7 @@ class _RemoteReader:
     def _fetch_records(self, progress: Progress) -> Iterator[bytes]:
         after, until = self._start.last_sequence if self._start else 0, self._head.last_sequence
         while after < until:
-            response = self._call(self._client.read_records, after, until)
+            response = self._call(pb.ReadRecordsRequest(after=after, until=until))
             yield response.page
             end = response.shortened_to if response.shortened_to > after else min(after + RECORDS_PAGE, until)
             progress.advance(end - after)
@@ -386,7 +380,7 @@ class _RemoteReader:
     def _find_earlier(self, payment_ids: Collection[bytes]) -> Iterator[Decision]:
         until = self._start.last_sequence if self._start else 0
         request = pb.FindRecordsRequest(payment_ids=payment_ids, until=until)
-        while page := self._decode(self._client.find_records(request).page, list[Decision]):
+        while page := self._decode(_fetch(self._client, request).page, list[Decision]):
             if not request.after < page[-1].sequence <= until:
                 raise Internal(f"{self.name} sent records that were not requested")
             yield from page
@@ -398,7 +392,7 @@ class _RemoteReader:
         ends = [*(min(each.follows, self._head.number) for each in recoveries), self._head.number]
         for start, until in zip(starts, ends, strict=True):
             for after in range(max(start, self._start.number if self._start else 0), until, CHAIN_PAGE):
-                yield self._call(self._client.read_chain, after, until).page
+                yield self._call(pb.ReadChainRequest(after=after, until=until)).page
                 progress.advance()
 
     def _spool(self, file: IO[bytes], pages: Iterable[bytes], kind: type[Page]) -> Callable[[], Iterator[Page]]:
@@ -406,11 +400,11 @@ class _RemoteReader:
         # Decoding each page now reveals an unreadable bank while it can still be left out.
         return _spool(file, (page for page in pages if self._decode(page, kind)), kind)
 
-    def _call(self, method: Callable[..., Page], *arguments: object) -> Page:
+    def _call(self, request: UnaryRequest[Response]) -> Response:
         if self._patience_s < 0 and self.name != GATEWAY:
             raise Unavailable(f"{self.name} took too long to send its records")
         started_s = time.monotonic()
-        response = method(*arguments)
+        response = _fetch(self._client, request)
         self._patience_s -= time.monotonic() - started_s
         return response
 

@@ -10,9 +10,11 @@ from contextlib import suppress
 import yaml
 
 from interbank import ClientError
+from interbank.deadlines import deadlines
 from interbank.names import Identity, PeerKind
 from interbank.sanitize import decode_text
 from interbank.v1 import admin_pb2 as pb
+from interbank.v1.operator_pb2 import GetStatusRequest
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.common.lock import cluster_lock
@@ -36,7 +38,8 @@ def retire_bank(config: ClusterConfig, request: pb.RetireBankRequest) -> pb.Reti
         edited, obstacles = _list_as_retired(config, bank), _check_own_ledger(config, bank)
         request.dry_run |= bool(obstacles)
         with connect_gateway(config) as gateway:
-            response = gateway.retire_bank(request)
+            # The gateway may wait for the bank twice, and for the terminations of its mandates in between.
+            response = gateway.call(request, 4 * deadlines.slow_call_s)
         response.obstacles.extend(obstacles)
         if request.dry_run or response.obstacles:
             return response
@@ -60,7 +63,7 @@ def _check_own_ledger(config: ClusterConfig, bank: str) -> list[pb.RetirementObs
     """Report transfers that the bank's node has yet to apply. The gateway reports a bank that does not respond."""
     if bank in config.banks:
         with suppress(ClientError), connect_bank(config, bank) as node:
-            if count := node.status().bank.own_ledger.outbox:
+            if count := node.call(GetStatusRequest()).bank.own_ledger.outbox:
                 text = f"transfers that the ledger of {bank} has not applied: {count:,}; see `cluster status`"
                 return [pb.RetirementObstacle(code="ledger_transfers", text=text)]
     return []

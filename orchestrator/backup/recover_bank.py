@@ -14,7 +14,9 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from interbank import OutcomeUnknown, Unavailable
-from interbank.v1.operator_pb2 import ReadmitBankResponse
+from interbank.deadlines import deadlines
+from interbank.v1.admin_pb2 import ListUsersRequest
+from interbank.v1.operator_pb2 import GetStatusRequest, ReadmitBankRequest, ReadmitBankResponse
 from nodes.common.errors import CommandError
 from nodes.common.waiting import Deadline
 from nodes.control.client import fetch_nodes, is_responding
@@ -23,7 +25,7 @@ from nodes.recovery.manifest import BackupError, find_backups
 from nodes.recovery.options import RecoveryOptions
 from nodes.storage import database_at
 from nodes.storage.errors import CorruptDatabase
-from orchestrator.admin.client import AdminClient, connect_gateway, query_banks
+from orchestrator.admin.client import connect_gateway, query_banks
 from orchestrator.admin.storage.disks import list_backup_directories
 from orchestrator.backup.keys import find_keys
 from orchestrator.backup.moving import find_former_files, mark_database, retire_file
@@ -61,7 +63,7 @@ def _wait_for_gateway(config: ClusterConfig, bank: str, options: RecoveryOptions
     while True:
         try:
             with connect_gateway(config) as gateway:
-                gateway.list_users(page_size=1)
+                gateway.call(ListUsersRequest(page_size=1))
             return
         except (Unavailable, OutcomeUnknown) as error:
             nodes = fetch_nodes(socket) if is_responding(socket) else ()
@@ -81,7 +83,7 @@ def _require_response(config: ClusterConfig, bank: str) -> None:
     """Wait for a deployed bank, because a platform's start command returns before the bank listens."""
     has_script = not config.deployment or config.deployment.target == "supervisor"
     deadline = Deadline()
-    while problem := query_banks(config, AdminClient.status, [bank])[1].get(bank):
+    while problem := query_banks(config, lambda node: node.call(GetStatusRequest()), [bank])[1].get(bank):
         if has_script or deadline.has_expired():
             command = "`./start --recover` in its directory" if has_script else "its recovery job"
             raise CommandError(
@@ -172,7 +174,8 @@ def _readmit(config: ClusterConfig, bank: str, options: RecoveryOptions) -> Read
     while True:
         try:
             with connect_gateway(config) as gateway:
-                return gateway.readmit_bank(bank, options.actor, options.reason)
+                request = ReadmitBankRequest(bank=bank, actor=options.actor, reason=options.reason)
+                return gateway.call(request, deadlines.slow_call_s)
         except (Unavailable, OutcomeUnknown) as error:
             if deadline.has_expired():
                 raise CommandError(

@@ -137,7 +137,7 @@ def _announce(config: ClusterConfig, end: RecordShipmentRequest) -> None:
     if config.deployment or is_responding(config.folder.control_socket):
         # The shipment is good even if the gateway is down, and the next one tells it again.
         with suppress(ClientError), connect_gateway(config) as gateway:
-            gateway.record_shipment(end)
+            gateway.call(end)
 
 
 def _count_due_shares(read_s: float, now_s: float) -> int:

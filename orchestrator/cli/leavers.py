@@ -50,6 +50,7 @@ def user_leave(
       cluster user leave m4821 --reason "membership ended"
       cluster user leave --list graduates.csv --reason graduated
     """
+    from interbank.deadlines import deadlines
     from interbank.v1 import admin_pb2 as pb
     from nodes.spreadsheets.leavers_file import UnreadableList, read_leavers
     from orchestrator.admin.client import connect_gateway
@@ -66,7 +67,7 @@ def user_leave(
     require_running(config := load_config(folder.config))
     money = partial(format_money, currency=config.currency)
     with connect_gateway(config) as gateway:
-        rows = gateway.preview_offboarding(query).rows
+        rows = gateway.call(query, deadlines.slow_call_s).rows
         left_out = {row.leaver.name: row.obstacle for row in rows if row.obstacle and not row.has_left}
         left_earlier = [row.leaver.name for row in rows if row.has_left]
         ready = [row for row in rows if not row.obstacle]
@@ -83,7 +84,8 @@ def user_leave(
             for start in range(0, len(ready), _MEMBERS_PER_CALL):
                 progress.update(f"{start:,} of {len(ready):,} members are done", start)
                 leavers = [row.leaver for row in ready[start : start + _MEMBERS_PER_CALL]]
-                report = confirm(partial(gateway.offboard_users, pb.OffboardUsersRequest(leavers=leavers, **why)))
+                request = pb.OffboardUsersRequest(leavers=leavers, **why)
+                report = confirm(partial(gateway.call, request, deadlines.slow_call_s))
                 left_out |= {each.name: each.obstacle for each in report.left_out}
     left = [row.leaver.name for row in ready if row.leaver.name not in left_out]
     withdrawn_minor = sum(amounts[name] for name in left)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from interbank import OutcomeUnknown, Unavailable
-from interbank.v1.operator_pb2 import GetStatusResponse
+from interbank.v1.operator_pb2 import GetStatusRequest, GetStatusResponse
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.common.location import MANIFEST
@@ -64,6 +64,6 @@ def _is_new(config: ClusterConfig, backups: Path) -> bool:
 def _read_leader_status(config: ClusterConfig, node: str) -> GetStatusResponse:
     for member in config.members_of(node):
         with suppress(Unavailable, OutcomeUnknown), connect_member(config, member) as client:
-            if (status := client.status()).WhichOneof("detail"):
+            if (status := client.call(GetStatusRequest())).WhichOneof("detail"):
                 return status
     raise Unavailable(f"{node} does not respond at {config.addresses[node]}")

@@ -29,14 +29,17 @@ from interbank import (
 from interbank.connector import CLEARING, SUSPENSE
 from interbank.money import format_money
 from interbank.names import transaction_id_from_key
-from interbank.v1.operator_pb2 import GetStatusResponse, OwnLedgerStatus
+from interbank.v1 import bank_pb2
+from interbank.v1.operator_pb2 import GetStatusRequest, GetStatusResponse, OwnLedgerStatus
 from nodes.common.errors import CommandError
 from nodes.common.waiting import TIMEOUT_S
 from nodes.control.client import describe_unready, stream_command
 from nodes.core.process_names import GATEWAY
 from nodes.core.roles import Role
 from nodes.core.settlement import check_positions, sum_paid_in
-from orchestrator.admin.client import connect_bank
+from nodes.core.validation import parse_payment_id
+from orchestrator.admin.client import AdminClient, connect_bank
+from orchestrator.admin.money.reconcile import compare_ledger
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_example_balances, read_users
 from orchestrator.lab.harness.checker import snapshot_positions
@@ -198,7 +201,8 @@ class Demo:
     def _reconcile(self) -> None:
         name = self._accounts.payer_bank
         with connect_bank(self._cluster.config, name) as bank:
-            report = self._cluster.retry(bank.reconcile)  # The connector notices a lost connection by using it.
+            # The connector notices a lost connection by using it.
+            report = self._cluster.retry(lambda: compare_ledger(bank))
         if report.difference_count or report.findings or report.stopped:
             raise CommandError(
                 f"the ledger of {name} does not reconcile: run `cluster reconcile {name}` for details"
@@ -241,7 +245,7 @@ class Demo:
 
         def has_voted() -> bool:
             is_decided = response.done()
-            if self._cluster.retry(lambda: bank.is_prepared(key)):
+            if self._cluster.retry(lambda: is_prepared(bank, key)):
                 return True
             if is_decided:
                 raise CommandError(
@@ -251,7 +255,8 @@ class Demo:
             return False
 
         with connect_bank(self._cluster.config, payer_bank) as bank, ExitStack() as pause:
-            self._cluster.retry(bank.status)  # Connect now, so that the handshake uses none of the payment's time.
+            # Connect now, so that the handshake uses none of the payment's time.
+            self._cluster.retry(lambda: bank.call(GetStatusRequest()))
             pause.enter_context(self._paused(paused_process))
             self._step(f"{paused_process} is paused, so it cannot vote yet")
             pool = ThreadPoolExecutor(1)
@@ -307,3 +312,9 @@ def draw_diagram(accounts: DemoConfig, outcome: str) -> str:
 {indent}│{" " * span}│
 {indent}└{"─" * span}┴─ decision: {outcome.upper()} ──> {payer}
 """
+
+
+def is_prepared(bank: AdminClient, payment_id: str) -> bool:
+    """Return whether a bank has voted yes on a payment and has not received the decision."""
+    found = bank.call(bank_pb2.GetTransactionsRequest(payment_id=parse_payment_id(payment_id)))
+    return any(transaction.state == bank_pb2.TRANSACTION_STATE_PREPARED for transaction in found.transactions)

@@ -7,8 +7,13 @@ formats contain the new records.
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
-from interbank.v1 import bank_statement_pb2, cash_pb2, cash_pb2_grpc
+from interbank.deadlines import deadlines
+from interbank.v1 import bank_statement_pb2, cash_pb2
+from interbank.v1.admin_pb2 import ListUsersRequest
+from interbank.v1.payout_pb2 import DownloadPayoutFileRequest, GetPayoutDestinationRequest, ListPayoutsRequest
+from interbank.v1.reconciliation_pb2 import GetReconciliationRequest
 from orchestrator.admin.client import connect_gateway
+from orchestrator.admin.money.payouts import list_payouts, list_runs
 from orchestrator.config.cluster_yaml import load_config
 from tests.support import camt
 from tests.support.running_cluster import RunningCluster
@@ -26,12 +31,12 @@ def write_before_backup(cluster: RunningCluster) -> None:
     cluster.run("account", "deposit", "desk@HDFC", "50", "--cash", "--id=float", "--reason=float")
     with connect_gateway(load_config(cluster.folder / "cluster.yaml")) as gateway:
         hand_in = cash_pb2.HandInCashRequest(account="desk@HDFC", amount_minor=2000, actor="dave", reason="Monday")
-        gateway._call(lambda: cash_pb2_grpc.CashServiceStub(gateway._channel).HandInCash, hand_in)
+        gateway.call(hand_in)
         cluster.run("user", "add", "cafe", "--invite", "--account=HDFC=12.50", "--merchant=Café Müller")
         cluster.run("user", "iban", "cafe", "--set", _STALL_IBAN, "--account-holder=Café Müller")
         cluster.run("settlement", "close", "4")
         _pay_out(cluster, "--stalls=4", "--exclude=shop@HDFC")
-        [payout] = gateway.list_payouts(user="cafe")
+        [payout] = list_payouts(gateway, ListPayoutsRequest(user="cafe"))
     day = f"{payout.withdrawn_at.ToDatetime():%F}"
     entries = camt.payout_debit(day, "12.50", payout.end_to_end_id, _STALL_IBAN), camt.booking(day, "-2", "fee")
     (cluster.folder / "payouts.xml").write_bytes(camt.file_of(*entries, opening="50", closing="34.50"))
@@ -62,23 +67,27 @@ def _pay_out(cluster: RunningCluster, *options: str) -> None:
 def observe(cluster: RunningCluster, *, is_whole: bool) -> dict:
     """Return the facts that do not change as the recording ages. Those that the backup lacks need ``is_whole``."""
     with connect_gateway(load_config(cluster.folder / "cluster.yaml")) as gateway:
-        users = {user.name: user for user in gateway.list_users().users}
-        drawers = cash_pb2_grpc.CashServiceStub(gateway._channel).ListDrawers(cash_pb2.ListDrawersRequest())
-        real = gateway._bank_statements.ListUnmatchedTransfers(bank_statement_pb2.ListUnmatchedTransfersRequest())
+        users = {user.name: user for user in gateway.call(ListUsersRequest()).users}
+        drawers = gateway.call(cash_pb2.ListDrawersRequest())
+        real = gateway.call(bank_statement_pb2.ListUnmatchedTransfersRequest())
         facts = {"drawers": _fields(drawers), "real account": _fields(real, "accounts")}
-        facts["stall's IBAN"] = _fields(gateway.get_payout_destination("cafe"))
+        facts["stall's IBAN"] = _fields(gateway.call(GetPayoutDestinationRequest(user="cafe")).destination)
         for name in ("greta", "desk", "cafe", *(("hugo", "lena", "mia") if is_whole else ())):
             facts[name] = _fields(users[name], _USER_FIELDS)
-            facts[name]["payouts"] = [_fields(row, _PAYOUT_FIELDS) for row in gateway.list_payouts(user=name)]
+            facts[name]["payouts"] = [
+                _fields(row, _PAYOUT_FIELDS) for row in list_payouts(gateway, ListPayoutsRequest(user=name))
+            ]
         if is_whole:
             for window in 4, 0:
-                books = gateway.get_reconciliation("HDFC", window)
+                books = gateway.call(GetReconciliationRequest(bank="HDFC", window=window), deadlines.slow_call_s)
                 facts[f"books {window}"] = _fields(
                     books, "lines owed_minor held_minor surplus_minor explained_minor"
                 )
-            runs = list(gateway.list_payout_runs())
+            runs = list(list_runs(gateway))
             facts["runs"] = [_fields(run, "id window state message_id file_digest totals") for run in runs]
-            facts["leaver's file"] = gateway.download_payout_file(runs[0].id, "dave").content.decode()
+            facts["leaver's file"] = gateway.call(
+                DownloadPayoutFileRequest(run_id=runs[0].id, actor="dave"), deadlines.slow_call_s
+            ).content.decode()
     return facts
 
 

@@ -3,6 +3,8 @@
 from collections.abc import Sequence
 
 from interbank import ClientError, OutboxItem, OutboxState, PaymentView
+from interbank.deadlines import deadlines
+from interbank.v1.operator_pb2 import CollectTotalsRequest
 from nodes.core.settlement import check_positions, sum_paid_in
 from orchestrator.admin.client import connect_gateway
 from orchestrator.lab.harness.checker import describe_attempt, snapshot_positions
@@ -14,7 +16,7 @@ def check_money(cluster: ClusterHandle, paid_in_minor: int) -> list[str]:
     """Check that each ledger balances, that the banks agree on their positions, and that they hold the total."""
     positions = snapshot_positions(cluster)
     with connect_gateway(cluster.config) as gateway:
-        totals = gateway.collect_totals()
+        totals = gateway.call(CollectTotalsRequest(), deadlines.slow_call_s)
     findings = [f"{bank.bank}: {line}" for bank in totals.banks for line in bank.discrepancies]
     findings += [f"{bank} does not report its totals" for bank in totals.unavailable_banks]
     findings += check_positions(positions)

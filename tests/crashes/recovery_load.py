@@ -23,6 +23,7 @@ from interbank import (
     PaymentView,
     Unauthenticated,
 )
+from interbank.deadlines import deadlines
 from interbank.session import Session, SessionState
 from interbank.v1 import access_pb2, admin_pb2
 from nodes.security.passwords import hash_password
@@ -187,7 +188,7 @@ class Load:
             name=name, role=access_pb2.ROLE_CUSTOMER, password_hash=self._password_hash, idempotency_key=name
         )
         request.actor, request.reason = _ACTOR_AND_REASON
-        return clients.operator.add_user(request).user.name
+        return clients.operator.call(request).user.name
 
     def _keep(
         self, what: str, user: str, answer: PaymentResult | PaymentView, order: PaymentOrder | None = None
@@ -351,10 +352,10 @@ class _EnabledUser(Access):
             name=self.name, is_disabled=True, idempotency_key=f"disable {self.name}"
         )
         request.actor, request.reason = _ACTOR_AND_REASON
-        clients.operator.change_user(request)
+        clients.operator.call(request, deadlines.slow_call_s)
 
     def is_in_force(self, clients: Clients) -> bool:
-        if not (users := clients.operator.list_users(prefix=self.name).users):
+        if not (users := clients.operator.call(admin_pb2.ListUsersRequest(prefix=self.name)).users):
             raise NotFound("there is no such user")
         return not users[0].is_disabled
 

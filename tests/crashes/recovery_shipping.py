@@ -12,6 +12,7 @@ from itertools import chain
 from pathlib import Path
 
 from interbank.names import format_transaction_id
+from interbank.v1.bank_pb2 import ListInDoubtRequest
 from nodes.core.models import Outcome
 from nodes.core.process_names import GATEWAY
 from nodes.core.validation import format_payment_id
@@ -63,7 +64,7 @@ class Shipment:
         config, aborted = self._cluster.config, set[str]()
         for bank in self.survivors:
             with connect_bank(config, bank) as client:
-                keys = [(hold.key.payment_id, hold.key.payer) for hold in client.list_in_doubt()]
+                keys = [(hold.key.payment_id, hold.key.payer) for hold in client.call(ListInDoubtRequest()).holds]
             for payment_id, initiator in keys:
                 name = format_transaction_id(payment_id, initiator)
                 line = f"payment {format_payment_id(payment_id)} of {initiator}:"

@@ -100,7 +100,7 @@ def test_a_changed_currency_fails_a_start_and_nobody_is_served_until_it_is_corre
         deposit = {"kind": "TRANSACTION_KIND_DEPOSIT", "account": "bob@HDFC", "amount_minor": 1, "currency": "EUR"}
         request = ChangeAccountRequest(payment_id=new_payment_id(), actor="dave", memo="cash", **deposit)
         with connect_gateway(load_config(cluster.folder / "cluster.yaml")) as gateway, pytest.raises(Unavailable):
-            gateway.change_account(request)
+            gateway.call(request)
     cluster.run("down")
     cluster.run("up")
     assert "₹5,000.00" in cluster.shell("alice", "balance HDFC")

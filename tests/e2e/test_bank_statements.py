@@ -17,6 +17,7 @@ from uuid import uuid4
 import pytest
 from playwright.sync_api import expect
 
+from interbank.deadlines import deadlines
 from interbank.v1.bank_statement_pb2 import ListUnmatchedTransfersRequest
 from interbank.v1.payout_pb2 import PayoutRun, PlanPayoutRunRequest
 from nodes.core.closed_loop.payouts import Note, end_to_end_id
@@ -85,8 +86,7 @@ class RealBank:
 
     def __init__(self, campus):
         with connect_gateway(load_config(campus.folder / "cluster.yaml")) as gateway:
-            query = ListUnmatchedTransfersRequest()
-            [account] = gateway._call(lambda: gateway._bank_statements.ListUnmatchedTransfers, query).accounts
+            [account] = gateway.call(ListUnmatchedTransfersRequest()).accounts
         self.start = date.fromisoformat(account.imported_through or "2026-03-01")
         self.opening = Decimal(account.balance_minor) / 100
 
@@ -506,7 +506,7 @@ def test_operators_with_passkeys_use_every_form_of_the_payouts(campus, operators
 
     # The form that proposes a stored plan is also the one that finishes a run.
     with connect_gateway(load_config(campus.folder / "cluster.yaml")) as gateway:
-        planned = gateway.plan_payout_run(PlanPayoutRunRequest(actor="olga"))
+        planned = gateway.call(PlanPayoutRunRequest(actor="olga"), deadlines.slow_call_s).run
     olga.goto(f"/payouts/{planned.id}")
     button(olga, "Propose the run").click()
     accept(olga, omar)

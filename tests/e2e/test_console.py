@@ -18,6 +18,7 @@ from interbank.models import new_payment_id
 from orchestrator.admin.client import connect_bank
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.lab.chaos.failpoints import Crash, armed, get_failpoint
+from orchestrator.lab.demo import is_prepared
 from orchestrator.lab.harness.cluster import ClusterHandle
 from tests.support.browser import assert_accessible, assert_finished, button
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
@@ -334,7 +335,7 @@ def test_no_payment_is_shown_while_the_gateway_is_down_and_its_crash_is_drawn_af
             idempotency_key=payment_id,
             timeout=DEADLINE_S,
         )
-        assert cluster.handle.poll(lambda: bank.is_prepared(payment_id))
+        assert cluster.handle.poll(lambda: is_prepared(bank, payment_id))
         cluster.handle.control("kill", "gateway")
         assert cluster.handle.poll(lambda: cluster.nodes()["gateway"].starts > starts)
         cluster.handle.control("pause", "gateway", hold=True)  # before it listens

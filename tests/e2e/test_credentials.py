@@ -76,7 +76,7 @@ def visit(cluster):
 
 def open_window(cluster):
     with connect_gateway(cluster.handle.config) as operator:
-        return operator.get_window().number
+        return operator.call(settlement_pb2.GetWindowRequest()).window.number
 
 
 # -- the console's key ----------------------------------------------------------

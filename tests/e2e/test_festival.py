@@ -22,11 +22,13 @@ from playwright.sync_api import expect
 from stdnum import iban
 
 from interbank import ClientError
-from interbank.v1.admin_pb2 import AddUserRequest
+from interbank.v1.admin_pb2 import AddUserRequest, ListUsersRequest
+from interbank.v1.payout_pb2 import ListPayoutsRequest
 from nodes.common.failpoints import Trigger, arm_failpoint, fired_at_s
 from nodes.common.waiting import Deadline, poll
 from nodes.core.closed_loop.top_up import reference_of
 from orchestrator.admin.client import connect_gateway
+from orchestrator.admin.money.payouts import list_payouts
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.lab.harness.cluster import ClusterHandle
 from tests.support import camt
@@ -79,7 +81,7 @@ def make_guest(number):
 def add_user(festival, name, role="ROLE_CUSTOMER", password=PASSWORD, **fields):
     fields |= {"password_hash": cached_hash(password), "actor": "admin", "reason": "new"}
     fields["accounts"] = [{"bank": "FEST"}] if role == "ROLE_CUSTOMER" else []
-    festival.admin.add_user(AddUserRequest(name=name, role=role, **fields))
+    festival.admin.call(AddUserRequest(name=name, role=role, **fields))
 
 
 def log_in(url, user, password=PASSWORD):
@@ -123,7 +125,8 @@ def open_the_festival(festival, guests):
         add_user(festival, "bar", merchant={"name": "The Bar"})
         add_user(festival, "stayer")
         wait_until(
-            lambda: not festival.admin.list_users(prefix="stayer").users[0].accounts[0].is_pending, "stayer"
+            lambda: not festival.admin.call(ListUsersRequest(prefix="stayer")).users[0].accounts[0].is_pending,
+            "stayer",
         )
         top_ups = [(guest.user, guest.amount) for guest in guests] + [("stayer", 1000)]
         entries = (camt.booking(today(), str(amount), reference_of(f"{user}@FEST")) for user, amount in top_ups)
@@ -219,7 +222,7 @@ def go_back(festival, moment_s, unlucky):
     festival.run("payout", "run", "--members", f"--out={festival.config.folder.root}", "--yes", expect=1)
     import_statement(festival, expect=3)
     with connect_gateway(festival.config) as gateway:
-        returned = next(gateway.list_payouts(user=unlucky.user))
+        returned = next(list_payouts(gateway, ListPayoutsRequest(user=unlucky.user)))
     festival.run("payout", "resolve", "bank-did-not-pay", returned.id, "--reason=returned")
     festival.run("payout", "resolve", "bank-paid", f"--run={returned.run_id}", "--reason=on the statement")
 

@@ -7,9 +7,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from interbank.deadlines import deadlines
 from interbank.v1 import bank_statement_pb2
+from interbank.v1.payout_pb2 import ListPayoutsRequest
+from interbank.v1.reconciliation_pb2 import GetReconciliationRequest
 from nodes.core.closed_loop.top_up import reference_of
 from orchestrator.admin.client import connect_gateway
+from orchestrator.admin.money.payouts import list_payouts
 from orchestrator.config.cluster_yaml import load_config
 from tests.support import camt
 from tests.support.databases import alter
@@ -63,7 +67,7 @@ def call_as_operator(campus, method, **fields):
     """Make a call for which no command exists."""
     request = getattr(bank_statement_pb2, f"{method}Request")(**fields)
     with connect_gateway(load_config(campus.folder / "cluster.yaml")) as gateway:
-        return gateway._call(lambda: getattr(gateway._bank_statements, method), request)
+        return gateway.call(request)
 
 
 def test_going_back_forgets_a_thiefs_transfers_and_leaves_the_start_to_the_administrator(campus):
@@ -116,9 +120,9 @@ def test_the_weekly_check_finds_a_wrong_derived_table_and_a_recovery_repairs_it(
 def test_going_back_keeps_a_downloaded_file_and_freezes_its_accounts_until_staff_say_what_the_bank_paid(
     campus, tmp_path
 ):
-    def list_payouts():
+    def read_payouts():
         with connect_gateway(load_config(campus.folder / "cluster.yaml")) as gateway:
-            return {name: next(gateway.list_payouts(user=name)) for name in ibans}
+            return {name: next(list_payouts(gateway, ListPayoutsRequest(user=name))) for name in ibans}
 
     def list_accounts():
         found = (campus.report("account", "ls", "--of", name)["accounts"][0] for name in ibans)
@@ -142,7 +146,7 @@ def test_going_back_keeps_a_downloaded_file_and_freezes_its_accounts_until_staff
     assert ("bar@UNI, cafe@UNI" in plan, "cluster account withdraw" in plan) == (True, False)
     campus.up()
     upload(campus, 21, 300, last=f"{datetime.now(UTC):%F}")
-    bar, cafe = list_payouts().values()
+    bar, cafe = read_payouts().values()
     assert list_accounts() == [(1000, True)] * 2
     campus.run("payout", "download", bar.run_id, f"--out={tmp_path / 'again'}", expect=1)
     campus.run("account", "unfreeze", "bar@UNI", "--reason=a mistake")
@@ -152,10 +156,10 @@ def test_going_back_keeps_a_downloaded_file_and_freezes_its_accounts_until_staff
     campus.run("payout", "resolve", "bank-paid", cafe.id, "--reason=on the statement", expect=1)
     campus.run("payout", "resolve", "bank-paid", cafe.id, "--reason=on the statement", "--accept-loss=5")
     campus.run("payout", "resolve", "bank-did-not-pay", bar.id, "--reason=rejected")
-    assert (list_accounts(), list_payouts()["cafe"].shortfall_minor) == ([(1000, False), (0, False)], 500)
+    assert (list_accounts(), read_payouts()["cafe"].shortfall_minor) == ([(1000, False), (0, False)], 500)
     campus.run(*pay)
     assert list_accounts() == [(0, False)] * 2
     with connect_gateway(load_config(campus.folder / "cluster.yaml")) as gateway:
-        books = gateway.get_reconciliation("UNI")
+        books = gateway.call(GetReconciliationRequest(bank="UNI"), deadlines.slow_call_s)
     assert books.surplus_minor == books.explained_minor
     campus.run("audit")

@@ -15,6 +15,7 @@ from types import SimpleNamespace
 import httpx
 import pytest
 
+from interbank.deadlines import deadlines
 from interbank.names import PeerKind
 from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.registry.settings import declare_settings
@@ -95,7 +96,7 @@ def test_a_thiefs_iban_and_second_approver_are_reported_until_the_file_is_applie
     forged = declare_settings(campus.settings, "thief")
     forged.banks[0].iban, forged.second_approver, forged.dry_run = "NL91ABNA0417164300", False, False
     with connect_gateway(campus.settings) as gateway:
-        gateway.apply_banks(forged)
+        gateway.call(forged, deadlines.slow_call_s)
     expect(campus, "settings_differ", "UNI", "second approver")
     call(campus.folder, "apply", "--add-only").check_returncode()
     expect(campus, "settings_differ")

@@ -16,6 +16,7 @@ import pytest
 from standardwebhooks import Webhook, WebhookVerificationError
 
 from interbank import MandateTerms
+from interbank.deadlines import deadlines
 from interbank.v1 import activation_pb2, admin_pb2, api_key_pb2, passkey_pb2, payment_pb2
 from nodes.rpc.context import PASSKEY_CREDENTIAL_KEY
 from orchestrator.admin.client import connect_gateway
@@ -319,12 +320,12 @@ def test_apply_undoes_a_users_file_that_a_thief_sent_under_the_real_files_digest
     forged = [_declare_user(user) for user in users if user.name != "eve"]
     with connect_gateway(config) as gateway:
         query = admin_pb2.ApplyBanksRequest(currency="INR", actor="thief", banks=[{"name": "HDFC"}], dry_run=True)
-        digest = gateway.apply_banks(query).users_digest
+        digest = gateway.call(query, deadlines.slow_call_s).users_digest
         request = admin_pb2.ApplyUsersRequest(actor="thief", digest=digest, users=forged, is_last=True)
         request.mode, request.dry_run = admin_pb2.APPLY_MODE_OVERWRITE, True
-        request.confirmed.extend(change.id for change in gateway.apply_users(request).changes)
+        request.confirmed.extend(change.id for change in gateway.call(request, deadlines.slow_call_s).changes)
         request.dry_run = False
-        gateway.apply_users(request)
+        gateway.call(request, deadlines.slow_call_s)
     assert [change["name"] for change in cluster.report("apply", "--yes")["changes"]] == ["eve"]
 
 

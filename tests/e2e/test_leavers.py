@@ -6,8 +6,10 @@ from contextlib import closing
 
 import pytest
 
-from interbank.v1.payout_pb2 import PAYOUT_RESOLUTION_PAID_BY_HAND, ResolvePayoutsRequest
+from interbank.v1.admin_pb2 import ListUsersRequest
+from interbank.v1.payout_pb2 import PAYOUT_RESOLUTION_PAID_BY_HAND, ListPayoutsRequest, ResolvePayoutsRequest
 from orchestrator.admin.client import connect_gateway
+from orchestrator.admin.money.payouts import PAYOUT_TIMEOUT_S, list_payouts
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from tests.support.running_cluster import RunningCluster, environment
@@ -52,12 +54,12 @@ def test_members_leave_and_only_the_one_who_was_paid_is_erased_a_month_later(tmp
         cluster.run("user", "leave", "m1", "m2", "--reason", "graduated")
         cluster.run("audit")
         with connect_gateway(load_config(files.config)) as gateway:
-            [owed] = gateway.list_payouts(user="m1")
+            [owed] = list_payouts(gateway, ListPayoutsRequest(user="m1"))
             paid = {"resolution": PAYOUT_RESOLUTION_PAID_BY_HAND, "actor": "dave", "reason": "in cash"}
-            gateway.resolve_payouts(ResolvePayoutsRequest(payout_ids=[owed.id], **paid))
+            gateway.call(ResolvePayoutsRequest(payout_ids=[owed.id], **paid), PAYOUT_TIMEOUT_S)
 
             def has_name():
-                return bool(gateway.list_users(prefix="m1").users[0].display_name)
+                return bool(gateway.call(ListUsersRequest(prefix="m1")).users[0].display_name)
 
             assert has_name()
             clock.set(clock.now_s() + 31 * 86_400)

@@ -12,6 +12,8 @@ from zoneinfo import ZoneInfo
 import pytest
 from playwright.sync_api import expect
 
+from interbank.deadlines import deadlines
+from interbank.v1.reconciliation_pb2 import GetReconciliationRequest
 from nodes.core.closed_loop.top_up import reference_of
 from orchestrator.admin.client import connect_gateway
 from orchestrator.config.cluster_yaml import load_config
@@ -142,6 +144,6 @@ def test_a_recall_stops_the_run_until_it_is_dismissed_and_payments_by_hand_are_r
     assert [(it["state"], it["is_cash"]) for it in resolved] == [("paid_by_hand", False), ("paid_by_hand", True)]
     assert balances(cluster) == [0, 0]
     with connect_gateway(cluster.config) as gateway:
-        books = gateway.get_reconciliation("HDFC")
+        books = gateway.call(GetReconciliationRequest(bank="HDFC"), deadlines.slow_call_s)
     assert books.surplus_minor == books.explained_minor
     cluster.run("audit")

@@ -13,6 +13,7 @@ import psycopg
 import pytest
 from playwright.sync_api import expect
 
+from interbank.v1.bank_pb2 import ListInDoubtRequest
 from nodes.health.status import leaders
 from orchestrator.admin.client import connect_bank
 from orchestrator.config.cluster_yaml import load_config
@@ -92,7 +93,7 @@ def begin_hold(cluster, threads):
     os.kill(cluster.nodes()["ICICI"].pid, signal.SIGSTOP)
     threads.submit(client.pay, "alice@HDFC", "bob@ICICI", "7", "INR")
     with node(cluster) as bank:
-        wait_until(bank.list_in_doubt, "a hold")
+        wait_until(lambda: bank.call(ListInDoubtRequest()).holds, "a hold")
     return client
 
 
@@ -145,7 +146,7 @@ def test_a_restored_ledger_stops_the_node_until_an_operator_corrects_it(cluster)
         sql(cluster, f"{RESTORE}; {WITHDRAW_ALL}")
         wait_until_stopped(cluster)
     with node(cluster) as bank:
-        wait_until(lambda: not bank.list_in_doubt(), "the end of the hold")
+        wait_until(lambda: not bank.call(ListInDoubtRequest()).holds, "the end of the hold")
     assert_stopped(cluster)
     assert changes(cluster)["@suspense"] == 2_000
     assert "ledger_stopped" in {code for _, code in cluster.warnings()}

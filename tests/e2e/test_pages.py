@@ -28,10 +28,12 @@ from fastapi.routing import iter_route_contexts
 from standardwebhooks import Webhook
 
 from interbank import DeadlineExceeded, MandateTerms, NotStarted, PaymentOrder
-from interbank.v1.account_pb2 import ReversePaymentRequest
-from interbank.v1.admin_pb2 import AddUserRequest
+from interbank.deadlines import deadlines
+from interbank.v1.account_pb2 import ListAccountsRequest, ReversePaymentRequest
+from interbank.v1.admin_pb2 import AddUserRequest, ListUsersRequest
 from interbank.v1.operator_pb2 import ResolveInDoubtRequest
 from interbank.v1.payment_pb2 import SESSION_SCOPE_APPROVAL, SESSION_SCOPE_CUSTOMER
+from interbank.v1.settlement_pb2 import GetWindowRequest
 from nodes.core.closed_loop.short_references import short_reference
 from nodes.http_server.statements import read_parts
 from nodes.web.base.cookie_jar import flow_cookie_name
@@ -39,6 +41,7 @@ from nodes.web.customers.app import create_app
 from nodes.web.customers.merchant.sale import Seller
 from nodes.web.staff.app import ALL_SCREENS
 from orchestrator.admin.client import connect_gateway
+from orchestrator.admin.money.accounts import list_accounts
 from orchestrator.admin.registry.apply import apply_additions
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
@@ -145,12 +148,12 @@ def provider(cluster):
 def add_user(cluster, role, **fields):
     name = f"user{uuid4().hex[:8]}"
     fields |= {} if "subject" in fields else {"password_hash": cached_hash(f"{name}123")}
-    cluster.admin.add_user(AddUserRequest(name=name, role=role, actor="dave", reason="new", **fields))
+    cluster.admin.call(AddUserRequest(name=name, role=role, actor="dave", reason="new", **fields))
     return name
 
 
 def find_user(cluster, name):
-    return cluster.admin.list_users(prefix=name).users[0]
+    return cluster.admin.call(ListUsersRequest(prefix=name)).users[0]
 
 
 def log_in(cluster, user, password="", at=""):
@@ -171,7 +174,7 @@ def is_logged_in(visitor):
 
 def balance(cluster, account):
     user, bank = account.split("@")
-    return cluster.admin.list_accounts(user=user, bank=bank).accounts[0].posted_minor
+    return list_accounts(cluster.admin, ListAccountsRequest(user=user, bank=bank)).accounts[0].posted_minor
 
 
 def ask(cluster, amount="2.50", **fields):
@@ -1692,7 +1695,7 @@ def test_the_office_and_two_devices_see_one_drawer_and_one_proposal_hands_it_in(
         return page.texts("dd")
 
     wrong, _ = (client.pay(account, f"{newcomer}@ICICI", amount, "INR") for amount in ("20", "30"))
-    cluster.admin.reverse_payment(
+    cluster.admin.call(
         ReversePaymentRequest(payment_id=str(uuid4()), original_id=wrong.transaction_id, actor="dave", memo="why")
     )
     assert figures() == {"₹30.00"}
@@ -2630,7 +2633,7 @@ def test_a_reversal_needs_a_second_operator_and_the_money_and_tells_both_parties
 
 def test_racing_refunds_and_reversals_repay_once_and_count_as_no_deposit_or_withdrawal(cluster, trader):
     name, stall, _ = trader
-    before = cluster.admin.get_window_with_balances(0).balances
+    before = cluster.admin.call(GetWindowRequest(include_balances=True), deadlines.slow_call_s).balances
     paid = cluster.alice.pay("alice@ICICI", f"{name}@HDFC", "5", "INR").transaction_id
     command = partial(cluster.run, "payment", "refund", paid, "--reason", "wrong stall")
     command("--amount", "1", expect=2)
@@ -2640,13 +2643,13 @@ def test_racing_refunds_and_reversals_repay_once_and_count_as_no_deposit_or_with
 
     def refund(number):
         request = ReversePaymentRequest(payment_id=str(uuid4()), original_id=paid, actor="dave", memo="why")
-        return cluster.admin.reverse_payment(request).payment if number % 2 else stall.refund(paid)
+        return cluster.admin.call(request).payment if number % 2 else stall.refund(paid)
 
     with ThreadPoolExecutor(8) as threads:
         assert [result.amount_minor for result in threads.map(refund, range(8)) if not result.reason] == [400]
     command(expect=3)
     assert balance(cluster, f"{name}@HDFC") == 2000
-    assert cluster.admin.get_window_with_balances(0).balances == before
+    assert cluster.admin.call(GetWindowRequest(include_balances=True), deadlines.slow_call_s).balances == before
 
 
 def test_a_proposed_user_is_shown_with_the_opening_balance_and_without_a_password(cluster, visit, second_operator):
@@ -2656,7 +2659,7 @@ def test_a_proposed_user_is_shown_with_the_opening_balance_and_without_a_passwor
     page = second_operator.get(waiting.attribute("a", "href"))
     assert "₹900.00" in page.text
     assert not re.search("argon2|activate#|dave123", waiting.text + page.text)
-    assert not cluster.admin.list_users(prefix="mule").users
+    assert not cluster.admin.call(ListUsersRequest(prefix="mule")).users
 
 
 @pytest.mark.parametrize("verb", ["commit", "abort"])

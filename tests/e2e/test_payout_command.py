@@ -12,12 +12,14 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from interbank import NotStarted
+from interbank.deadlines import deadlines
 from interbank.payment_files import read_payment_file
-from interbank.v1.payout_pb2 import PlanPayoutRunRequest
+from interbank.v1.payout_pb2 import DownloadPayoutFileRequest, PlanPayoutRunRequest, StartPayoutRunRequest
 from nodes.common.lock import file_lock
 from nodes.core.closed_loop.payouts import Note
 from nodes.presentation.payouts import NOTE_TEXTS
 from orchestrator.admin.client import connect_gateway
+from orchestrator.admin.money.payouts import PAYOUT_TIMEOUT_S
 from orchestrator.config.cluster_yaml import load_config
 from tests.support import camt
 from tests.support.replicated import ReplicatedCluster
@@ -62,13 +64,15 @@ def sell(cluster, window, amount):
 def sealed_without_shipment(cluster, window):
     """Seal a run, and keep the supervisor from shipping it until the block ends."""
     with file_lock(cluster.config.folder.shipment_lock, timeout_s=60), connect_gateway(cluster.config) as gateway:
-        run = gateway.plan_payout_run(PlanPayoutRunRequest(bank="HDFC", window=window, actor="dave"))
-        yield gateway.start_payout_run(run.id, "dave").id
+        run = gateway.call(
+            PlanPayoutRunRequest(bank="HDFC", window=window, actor="dave"), deadlines.slow_call_s
+        ).run
+        yield gateway.call(StartPayoutRunRequest(run_id=run.id, actor="dave"), PAYOUT_TIMEOUT_S).run.id
 
 
 def is_held_back(cluster, run_id):
     with connect_gateway(cluster.config) as gateway, pytest.raises(NotStarted) as raised:
-        gateway.download_payout_file(run_id, "dave")
+        gateway.call(DownloadPayoutFileRequest(run_id=run_id, actor="dave"), deadlines.slow_call_s)
     return raised.value.reason == "NOT_SHIPPED"
 
 
@@ -153,5 +157,7 @@ def test_a_new_leader_hands_out_the_file_after_the_next_shipment(tmp_path, other
             assert is_held_back(cluster, run_id)
         cluster.run("ship")
         with connect_gateway(cluster.config) as gateway:
-            [transfer] = read_payment_file(gateway.download_payout_file(run_id, "dave").content).instructions
+            [transfer] = read_payment_file(
+                gateway.call(DownloadPayoutFileRequest(run_id=run_id, actor="dave"), deadlines.slow_call_s).content
+            ).instructions
         assert transfer.amount_minor == 300

@@ -16,7 +16,7 @@ from anyio.from_thread import start_blocking_portal
 from playwright.sync_api import expect
 
 from interbank import NotStarted
-from interbank.v1.admin_pb2 import AddUserRequest
+from interbank.v1.admin_pb2 import AddUserRequest, ListUsersRequest
 from nodes.core.closed_loop.batches import Row, payout_row_id
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.bulk_funding.attempts import Series
@@ -55,9 +55,12 @@ def log_in(cluster, user):
 def add_user(cluster, role, **fields):
     name = f"user{uuid4().hex[:8]}"
     fields |= {"password_hash": cached_hash(f"{name}123"), "actor": "dave", "reason": "new"}
-    cluster.admin.add_user(AddUserRequest(name=name, role=role, **fields))
+    cluster.admin.call(AddUserRequest(name=name, role=role, **fields))
     wait_until(
-        lambda: not any(it.is_pending for it in cluster.admin.list_users(prefix=name).users[0].accounts), name
+        lambda: (
+            not any(it.is_pending for it in cluster.admin.call(ListUsersRequest(prefix=name)).users[0].accounts)
+        ),
+        name,
     )
     return name
 

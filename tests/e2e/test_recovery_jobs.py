@@ -14,6 +14,7 @@ import pytest
 import yaml
 
 from interbank import ClientError
+from interbank.v1.operator_pb2 import GetStatusRequest
 from nodes.common.process import EXIT_RECOVER
 from orchestrator.admin.client import connect_member
 from orchestrator.config.cluster_yaml import load_config
@@ -95,7 +96,7 @@ class Deployed(RunningCluster):
 
     def status(self, name):
         with connect_member(self.config, self.processes[name].member) as node:
-            return node.status()
+            return node.call(GetStatusRequest())
 
     def pay(self):
         wait_until(lambda: all(self.status(bank).is_ready for bank in BANKS), "the banks")

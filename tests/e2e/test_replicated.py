@@ -14,7 +14,9 @@ from click.testing import CliRunner
 
 from interbank import AsyncClient, Client, NotFound
 from interbank.names import transaction_id_from_key
+from interbank.v1.account_pb2 import ListAccountsRequest
 from orchestrator.admin.client import connect_gateway
+from orchestrator.admin.money.accounts import list_accounts
 from orchestrator.cli.users import user
 from tests.support.replicated import ReplicatedCluster
 from tests.support.timing import wait_until
@@ -99,7 +101,7 @@ def test_a_new_user_is_usable_at_once_and_a_deposit_survives_a_failover(cluster)
     add = ["add", "frank", "--account", "hdfc=5", "-o", "json", "-f", str(cluster.folder / "cluster.yaml")]
     added = CliRunner().invoke(user, add, input=PASSWORD)
     with connect_gateway(cluster.config) as gateway:
-        assert gateway.list_accounts(user="frank").accounts
+        assert list_accounts(gateway, ListAccountsRequest(user="frank")).accounts
     assert json.loads(added.stdout) == {"user": "frank", "change": "added", "notes": []}
     balance = "shell", "-u", "frank", "-e", "balance"
     assert "₹5.00" in cluster.run(*balance, password=PASSWORD).stdout

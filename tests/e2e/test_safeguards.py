@@ -383,7 +383,7 @@ def test_no_fault_can_be_injected_and_no_sandbox_rule_applies(campus, devices):
         def add_shop(origin):
             merchant = admin_pb2.Merchant(name="Shop", origins=[origin])
             fields = {"name": "shop", "role": "ROLE_CUSTOMER", "actor": "test", "reason": "test", "invite": True}
-            gateway.add_user(admin_pb2.AddUserRequest(merchant=merchant, idempotency_key=str(uuid4()), **fields))
+            gateway.call(admin_pb2.AddUserRequest(merchant=merchant, idempotency_key=str(uuid4()), **fields))
 
         with pytest.raises(InvalidArgument):
             add_shop("http://shop.example")

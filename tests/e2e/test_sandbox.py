@@ -13,8 +13,11 @@ import pytest
 from openapi_spec_validator import OpenAPIV31SpecValidator
 from standardwebhooks import Webhook
 
+from interbank.v1.account_pb2 import ListAccountsRequest
+from interbank.v1.settlement_pb2 import GetWindowRequest
 from interbank_http import Client
 from orchestrator.admin.client import connect_gateway
+from orchestrator.admin.money.accounts import list_accounts
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import init_folder
 from orchestrator.lab.sandbox.proxy import KNOWN_API_KEY
@@ -377,10 +380,10 @@ def test_an_advance_returns_when_everything_that_fell_due_has_happened(sandbox, 
     assert http.get(f"/v1/payment_requests/{request['id']}").json()["status"] == "expired"
 
     with connect_gateway(load_config(Path(sandbox["cluster_file"]))) as gateway:
-        window = gateway.get_window().number
+        window = gateway.call(GetWindowRequest()).window.number
         create(http, "test/clock/advance", days=31)
-        assert gateway.get_window().number > window
-        assert gateway.list_accounts(user=customer["user"]).accounts[0].reserved_minor == 0
+        assert gateway.call(GetWindowRequest()).window.number > window
+        assert list_accounts(gateway, ListAccountsRequest(user=customer["user"])).accounts[0].reserved_minor == 0
     assert charge(http, grant) is None
 
 

@@ -13,10 +13,26 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 from interbank import ClientError, NewApiKey
+from interbank.deadlines import deadlines
+from interbank.feed import STATEMENT_TIMEOUT_S
 from interbank.names import payment_id_from_key
+from interbank.v1.account_pb2 import ListAccountsRequest
+from interbank.v1.admin_pb2 import ListUsersRequest
 from interbank.v1.bank_statement_pb2 import ListUnmatchedTransfersRequest
-from interbank.v1.operator_pb2 import PaymentTrace
+from interbank.v1.operator_pb2 import (
+    CollectTotalsRequest,
+    PaymentTrace,
+    SearchPaymentsRequest,
+    TracePaymentRequest,
+)
+from interbank.v1.payout_pb2 import GetPayoutDestinationRequest, ListPayoutsRequest
+from interbank.v1.reconciliation_pb2 import GetReconciliationRequest
+from interbank.v1.settlement_pb2 import GetWindowRequest, ListWindowAccountsRequest
 from nodes.core.models import Kind
+from orchestrator.admin.money.accounts import list_accounts
+from orchestrator.admin.money.payments import search_payments
+from orchestrator.admin.money.payouts import list_payouts, list_runs
+from orchestrator.admin.money.settlement import list_windows
 from tests.history.cluster import Clients
 from tests.history.steps import FIRST_PASSWORD, HISTORY, SECOND_PASSWORD, count_decisions
 from tests.support.http_api import ENDPOINTS
@@ -116,8 +132,7 @@ def statements(clients):
 
 @observation
 def real_account(clients):
-    stub = clients.operator._bank_statements
-    return clients.operator._call(lambda: stub.ListUnmatchedTransfers, ListUnmatchedTransfersRequest())
+    return clients.operator.call(ListUnmatchedTransfersRequest())
 
 
 @observation
@@ -176,7 +191,7 @@ def webhooks(clients):
 
 @observation
 def users(clients):
-    return _listing(clients.operator.list_users().users, lambda user: user.name)
+    return _listing(clients.operator.call(ListUsersRequest()).users, lambda user: user.name)
 
 
 @observation
@@ -186,15 +201,17 @@ def enrolled_customers(clients):
 
 @observation
 def accounts(clients):
-    return _listing(clients.operator.list_accounts().accounts, lambda balance: balance.account)
+    return _listing(
+        list_accounts(clients.operator, ListAccountsRequest()).accounts, lambda balance: balance.account
+    )
 
 
 @observation
 def transactions(clients):
     """Return what `cluster payment show` and `cluster payment explain` know of every transaction."""
     traces = []
-    for found in clients.operator.search_payments():
-        [trace] = clients.operator.show_payment(found.payment.payment_id).traces
+    for found in search_payments(clients.operator, SearchPaymentsRequest()):
+        [trace] = clients.operator.call(TracePaymentRequest(payment_id=found.payment.payment_id)).traces
         banks = {bank.bank: bank.error or list(bank.transactions) for bank in trace.banks}
         traces.append(to_plain(trace) | {"name": _describe(trace), "sequence": found.sequence, "banks": banks})
     return _listing(traces, lambda trace: trace["name"])
@@ -211,7 +228,8 @@ def _describe(trace: PaymentTrace) -> str:
 @observation
 def windows(clients):
     return {
-        window.number: clients.operator.get_window(window.number) for window in clients.operator.list_windows()
+        window.number: clients.operator.call(GetWindowRequest(number=window.number)).window
+        for window in list_windows(clients.operator)
     }
 
 
@@ -219,12 +237,16 @@ def windows(clients):
 def window_accounts(clients):
     """Also check that the windows continue each other, and end with the balances that the banks report."""
     found, closing = {}, {}
-    for number in sorted(window.number for window in clients.operator.list_windows()):
-        rows = [row for page in clients.operator.list_window_accounts(number) for row in page.accounts]
+    for number in sorted(window.number for window in list_windows(clients.operator)):
+        rows = [
+            row
+            for page in clients.operator.pages(ListWindowAccountsRequest(number=number), STATEMENT_TIMEOUT_S)
+            for row in page.accounts
+        ]
         assert closing.items() <= {row.account: row.opening_minor for row in rows}.items()
         closing = {row.account: row.closing_minor for row in rows}
         found[number] = {row.account: row for row in rows}
-    for balance in clients.operator.list_accounts().accounts:
+    for balance in list_accounts(clients.operator, ListAccountsRequest()).accounts:
         assert balance.account.endswith("@SBI") or closing[balance.account] == str(balance.posted_minor)
     return found
 
@@ -232,7 +254,10 @@ def window_accounts(clients):
 @observation
 def reconciliations(clients):
     """Also check that the two ways to the surplus agree."""
-    found = {bank: clients.operator.get_reconciliation(bank) for bank in ("HDFC", "ICICI")}
+    found = {
+        bank: clients.operator.call(GetReconciliationRequest(bank=bank), deadlines.slow_call_s)
+        for bank in ("HDFC", "ICICI")
+    }
     assert all(books.surplus_minor == books.explained_minor for books in found.values()), found
     return {bank: {line.code: line.amount_minor for line in books.lines} for bank, books in found.items()}
 
@@ -241,15 +266,20 @@ def reconciliations(clients):
 def payouts(clients):
     operator = clients.operator
     return {
-        "runs": _listing(operator.list_payout_runs(), lambda run: f"window {run.window}"),
-        "payouts": {user: list(operator.list_payouts(user=user)) for user in ("cafe", "lena", "mia")},
-        "destinations": {user: operator.get_payout_destination(user) for user in ("cafe", "lena", "mia")},
+        "runs": _listing(list_runs(operator), lambda run: f"window {run.window}"),
+        "payouts": {
+            user: list(list_payouts(operator, ListPayoutsRequest(user=user))) for user in ("cafe", "lena", "mia")
+        },
+        "destinations": {
+            user: operator.call(GetPayoutDestinationRequest(user=user)).destination
+            for user in ("cafe", "lena", "mia")
+        },
     }
 
 
 @observation
 def bank_totals(clients):
-    return clients.operator.collect_totals()
+    return clients.operator.call(CollectTotalsRequest(), deadlines.slow_call_s)
 
 
 @observation

@@ -5,16 +5,21 @@ Amounts are in rupees, unless their name says otherwise.
 """
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from interbank import ClientError, MandateTerms, NewApiKey
+from interbank.deadlines import deadlines
 from interbank.names import payment_id_from_key, transaction_id_from_key
 from interbank.v1 import access_pb2, account_pb2, admin_pb2, api_key_pb2, payment_pb2, payout_pb2, payout_pb2_grpc
+from interbank.v1.operator_pb2 import FoundPayment, SearchPaymentsRequest
+from interbank.v1.settlement_pb2 import CloseWindowRequest, GetWindowRequest, SettleWindowRequest
 from nodes.core.models import Kind, Reason
 from nodes.security.passwords import hash_password
+from orchestrator.admin.money.payments import search_payments
+from orchestrator.admin.money.payouts import PAYOUT_TIMEOUT_S, list_payouts
 from orchestrator.config.paths import ClusterFolder
 from tests.history.cluster import Clients
 from tests.support import camt
@@ -176,14 +181,14 @@ def command(*args: str) -> Action:
 def change_account(kind: Kind, account: str, amount_minor: int = 0) -> Action:
     fields = {"kind": kind, "account": account, "amount_minor": amount_minor, "currency": "INR", "memo": "case 12"}
     fields["is_cash"] = kind is Kind.DEPOSIT
-    return lambda clients, name: clients.operator.change_account(
+    return lambda clients, name: clients.operator.call(
         account_pb2.ChangeAccountRequest(payment_id=payment_id_from_key(name), actor="eve", **fields)
     )
 
 
 def reverse(original_id: str) -> Action:
     fields = {"original_id": original_id, "actor": "eve", "memo": "wrong payee"}
-    return lambda clients, name: clients.operator.reverse_payment(
+    return lambda clients, name: clients.operator.call(
         account_pb2.ReversePaymentRequest(payment_id=payment_id_from_key(name), **fields)
     )
 
@@ -193,14 +198,14 @@ def add_user(user: str, bank: str, opening_minor: int) -> Action:
         added = admin_pb2.AddUserRequest(name=user, role=access_pb2.ROLE_CUSTOMER, actor="eve", reason="case 12")
         added.password_hash = hash_password(FIRST_PASSWORD)
         added.accounts.add(bank=bank, opening_minor=opening_minor)
-        return clients.operator.add_user(added).user
+        return clients.operator.call(added).user
 
     return action
 
 
 def change_user(user: str, **fields: Any) -> Action:
-    return lambda clients, _: clients.operator.change_user(
-        admin_pb2.ChangeUserRequest(name=user, actor="eve", reason="case 12", **fields)
+    return lambda clients, _: clients.operator.call(
+        admin_pb2.ChangeUserRequest(name=user, actor="eve", reason="case 12", **fields), deadlines.slow_call_s
     )
 
 
@@ -238,7 +243,10 @@ def pay_out(*options: str) -> Action:
 def import_payouts(clients: Clients, _: str) -> Any:
     """Import the statement that sends the café's payout, and sends and returns lena's."""
     day = f"{datetime.now(UTC):%F}"
-    cafe, lena = (next(clients.operator.list_payouts(user=user)).end_to_end_id for user in ("cafe", "lena"))
+    cafe, lena = (
+        next(list_payouts(clients.operator, payout_pb2.ListPayoutsRequest(user=user))).end_to_end_id
+        for user in ("cafe", "lena")
+    )
     entries = (
         camt.payout_debit(day, "20", cafe),
         camt.payout_debit(day, "7", lena),
@@ -254,18 +262,20 @@ def put_back(user: str) -> Action:
         asked = payout_pb2.ResolvePayoutsRequest(
             resolution="PAYOUT_RESOLUTION_PUT_BACK", actor="eve", reason="why"
         )
-        asked.payout_ids.append(next(clients.operator.list_payouts(user=user)).id)
-        return payout_pb2.PayoutState.Name(clients.operator.resolve_payouts(asked).payouts[0].state)
+        asked.payout_ids.append(next(list_payouts(clients.operator, payout_pb2.ListPayoutsRequest(user=user))).id)
+        return payout_pb2.PayoutState.Name(clients.operator.call(asked, PAYOUT_TIMEOUT_S).payouts[0].state)
 
     return action
 
 
 def close_window(number: int) -> Action:
-    return lambda clients, _: clients.operator.close_window(number, "eve")
+    return lambda clients, _: clients.operator.call(CloseWindowRequest(number=number, actor="eve"))
 
 
 def settle_window(number: int) -> Action:
-    return lambda clients, _: clients.operator.settle_window(number, f"RTGS {number}", "priya")
+    return lambda clients, _: clients.operator.call(
+        SettleWindowRequest(number=number, reference=f"RTGS {number}", actor="priya"), deadlines.slow_call_s
+    )
 
 
 def back_up(clients: Clients, name: str) -> str:
@@ -421,7 +431,10 @@ def _run(clients: Clients, step: Step) -> None:
 
 def count_decisions(clients: Clients, wanted: Kind | Reason) -> int:
     """Count the committed transactions of a kind, or the declines for a reason."""
-    search = clients.operator.search_payments
+
+    def search(**conditions: Any) -> Iterator[FoundPayment]:
+        return search_payments(clients.operator, SearchPaymentsRequest(**conditions))
+
     if isinstance(wanted, Reason):
         return sum(found.payment.reason == wanted for found in search(outcome=payment_pb2.OUTCOME_DECLINED))
     return len(list(search(kind=wanted, outcome=payment_pb2.OUTCOME_COMMITTED)))
@@ -438,9 +451,11 @@ def _receive_webhook(clients: Clients, _: str) -> str:
 
 def _settle_everything(clients: Clients, _: str) -> str:
     operator = clients.operator
-    operator.close_window(operator.get_window().number, "eve")
-    for number in range(3, operator.get_window().number):
-        assert not operator.settle_window(number, "RTGS", "priya").remaining
+    operator.call(CloseWindowRequest(number=operator.call(GetWindowRequest()).window.number, actor="eve"))
+    for number in range(3, operator.call(GetWindowRequest()).window.number):
+        assert not operator.call(
+            SettleWindowRequest(number=number, reference="RTGS", actor="priya"), deadlines.slow_call_s
+        ).remaining
     positions = json.loads(clients.cluster.run("settlement", "-o", "json").stdout)
     return f"{sum(abs(minor) for row in positions for minor in row['owed_by_minor'].values())} owed"
 

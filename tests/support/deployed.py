@@ -10,6 +10,7 @@ from datetime import timedelta
 import pytest
 import yaml
 
+from interbank.v1.operator_pb2 import GetStatusRequest
 from orchestrator.admin.certificates.renewal import ask_processes
 from orchestrator.admin.client import connect_member
 from orchestrator.config.cluster_yaml import load_config
@@ -69,7 +70,7 @@ class Deployed(RunningCluster):
 
     def status(self, name):
         with connect_member(self.config, *self.config.members_of(name)) as node:
-            return node.status()
+            return node.call(GetStatusRequest())
 
     def revoked_at(self, name):
         return {uri.rpartition("/")[2] for uri in self.status(name).certificate.revoked}

@@ -7,6 +7,7 @@ import psycopg
 
 from interbank.v1.bank_pb2 import ReconcileResponse
 from orchestrator.admin.client import connect_bank
+from orchestrator.admin.money.reconcile import compare_ledger
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.lab.harness.cluster import ClusterHandle
@@ -46,6 +47,6 @@ def assert_reconciles(folder: Path, bank: str = "HDFC") -> ReconcileResponse:
     """Require that the ledger matches the bank's records, whatever its connector."""
     wait_for_outbox(folder, bank)
     with connect_bank(load_config(folder / "cluster.yaml"), bank) as client:
-        report = client.reconcile()
+        report = compare_ledger(client)
     assert not any((report.differences, report.findings, report.stopped)), report
     return report

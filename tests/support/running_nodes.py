@@ -19,6 +19,7 @@ import uuid_utils
 from msgspec import structs
 
 from interbank import Client
+from interbank.deadlines import deadlines
 from interbank.names import PeerKind
 from interbank.tls import TlsFiles, dial_blocking, load_tls
 from interbank.v1 import admin_pb2, operator_pb2, operator_pb2_grpc, payment_pb2, payment_pb2_grpc
@@ -246,16 +247,16 @@ class RunningNodes:
         """Apply ``users``, which must fit into a page, and ``banks``. It does not wait for accounts to open."""
         with self.admin(at) as admin:
             request = users_request(self.users.values(), mode=admin_pb2.APPLY_MODE_OVERWRITE, dry_run=True)
-            request.confirmed.extend(change.id for change in admin.apply_users(request).changes)
+            request.confirmed.extend(change.id for change in admin.call(request, deadlines.slow_call_s).changes)
             request.dry_run = False
-            admin.apply_users(request)
-            return admin.apply_banks(banks_request(self._addressed_banks(), start_id=start_id))
+            admin.call(request, deadlines.slow_call_s)
+            return admin.call(banks_request(self._addressed_banks(), start_id=start_id), deadlines.slow_call_s)
 
     def change_user(self, name: str, at: str = "gateway", **fields: Any) -> admin_pb2.User:
         """Change a user as `cluster user` does. ``fields`` are those of `ChangeUserRequest`."""
         with self.admin(at) as admin:
             request = admin_pb2.ChangeUserRequest(name=name, actor=ACTOR, reason="why", **fields)
-            return admin.change_user(request).user
+            return admin.call(request, deadlines.slow_call_s).user
 
     def audit(self) -> AuditReport:
         """Audit all nodes at one snapshot."""

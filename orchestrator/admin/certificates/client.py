@@ -4,7 +4,7 @@ import socket
 import ssl
 from base64 import b64encode
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import grpc
 import httpx
@@ -17,6 +17,7 @@ from interbank.names import Identity, split_address
 from interbank.sanitize import escape_unprintable
 from interbank.tls import NO_REVOCATIONS, Tls, dial_blocking
 from interbank.v1 import certificate_pb2 as pb
+from nodes.rpc.calls import Response, UnaryRequest, find_method
 from nodes.security.proofs import PROOF_HEADER, call_statement, prove, verify_proof
 from nodes.security.revocation_list import SignedList
 from orchestrator.admin.monitoring.deployment import web_url
@@ -51,19 +52,18 @@ class CertificateClient:
 
     def get_certificate(self) -> pb.GetCertificateResponse:
         """Return the certificate and the revocation lists that the process reports."""
-        response: pb.GetCertificateResponse = self._call("GetCertificate", pb.GetCertificateRequest())
-        return response
+        return self._call(pb.GetCertificateRequest())
 
     def update_revocations(self, signed: SignedList) -> None:
         """Send a signed revocation list to the process, which starts to enforce it."""
-        self._call("UpdateRevocations", pb.UpdateRevocationsRequest(revocation_list=signed.pem))
+        self._call(pb.UpdateRevocationsRequest(revocation_list=signed.pem))
 
     def create_signing_request(self) -> bytes:
         """Ask the process for a certificate signing request, and return the request.
 
         The process must sign the request with a certificate that is neither revoked nor expired.
         """
-        response = self._call("CreateSigningRequest", pb.CreateSigningRequestRequest())
+        response = self._call(pb.CreateSigningRequestRequest())
         try:
             verify_proof(response.proof, response.signing_request, self._identity, self._tls)
         except ValueError as error:
@@ -72,17 +72,19 @@ class CertificateClient:
 
     def install_certificate(self, certificate: x509.Certificate) -> None:
         """Install a certificate that was issued for the process's signing request."""
-        self._call("InstallCertificate", pb.InstallCertificateRequest(certificate=certificate_pem(certificate)))
+        self._call(pb.InstallCertificateRequest(certificate=certificate_pem(certificate)))
 
-    def _call(self, method: str, request: Message) -> Any:
+    def _call(self, request: UnaryRequest[Response]) -> Response:
         # gRPC has one status for a process that is down and for one that fails the handshake.
         try:
             socket.create_connection(split_address(self._address), _DEADLINES.connect_s).close()
         except OSError:
             raise Unreachable(f"it cannot be reached at {self._address}") from None
-        encoded = (self._post if self._url else self._invoke)(method, request.SerializeToString())
+        method = find_method(type(request))
+        send = self._post if self._url else self._invoke
+        encoded = send(method.name, cast("Message", request).SerializeToString())
         try:
-            return GetMessageClass(_SERVICE.methods_by_name[method].output_type).FromString(encoded)
+            return cast("Response", GetMessageClass(method.output_type).FromString(encoded))
         except DecodeError:
             raise CallFailed("its response is invalid") from None
 

@@ -21,6 +21,7 @@ from cryptography import x509
 from interbank import ClientError
 from interbank.names import Identity
 from interbank.tls import CertificateError, certificate_identity, is_issued_by, load_revocations
+from interbank.v1.operator_pb2 import GetStatusRequest
 from nodes.common.errors import CommandError
 from nodes.common.waiting import Deadline
 from nodes.core.process_names import GATEWAY
@@ -421,7 +422,7 @@ def _wait_for_streams(config: ClusterConfig, member: Member, timeout_s: float) -
     deadline = Deadline(timeout_s)
     try:
         with connect_member(config, member) as gateway:
-            while gateway.status().certificate.has_stale_streams:
+            while gateway.call(GetStatusRequest()).certificate.has_stale_streams:
                 if deadline.has_expired():
                     raise CallFailed(
                         f"it is still connected to a bank with the old certificate after {timeout_s:g} s"

@@ -11,15 +11,17 @@ from typing import Any
 
 from interbank import NotFound, Outbox, OutcomeUnknown, Unavailable
 from interbank.names import split_transaction_id
-from interbank.v1.bank_pb2 import TRANSACTION_STATE_PREPARED
-from interbank.v1.operator_pb2 import BankTrace, PaymentTrace
+from interbank.v1.bank_pb2 import TRANSACTION_STATE_PREPARED, GetTransactionsRequest
+from interbank.v1.operator_pb2 import BankTrace, PaymentTrace, TracePaymentRequest
 from nodes.common.errors import CommandError
 from nodes.common.local_time import format_with_offset
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Kind
 from nodes.core.process_names import GATEWAY
+from nodes.core.validation import parse_payment_id
 from nodes.presentation.explain import Evidence, TimelineEvent, parse_microseconds, read_node_events, record_events
 from nodes.telemetry.archives import list_files, list_files_near, list_logs, read_lines
 from orchestrator.admin.client import NO_RESPONSE, connect_gateway, query_banks
+from orchestrator.admin.money.in_doubt import describe_in_doubt
 from orchestrator.config.topology import ClusterConfig
 
 _REQUESTS = {"pay", *(kind.name.lower() for kind in Kind)}
@@ -40,7 +42,7 @@ def gather_evidence(config: ClusterConfig, name: str) -> list[Evidence]:
     errors: dict[str, str] = {}
     try:
         with suppress(NotFound), connect_gateway(config) as gateway:
-            found = gateway.show_payment(name).traces
+            found = gateway.call(TracePaymentRequest(payment_id=name)).traces
             traces = {trace.initiator: trace for trace in found}
     except (Unavailable, OutcomeUnknown):
         errors[GATEWAY] = NO_RESPONSE
@@ -49,7 +51,8 @@ def gather_evidence(config: ClusterConfig, name: str) -> list[Evidence]:
         banks = [bank for trace in traces.values() for bank in trace.banks]
         errors = {bank.bank: bank.error for bank in banks if bank.error}
     else:
-        results, bank_errors = query_banks(config, lambda bank: bank.transactions(payment_id))
+        request = GetTransactionsRequest(payment_id=parse_payment_id(payment_id))
+        results, bank_errors = query_banks(config, lambda bank: list(bank.call(request).transactions))
         banks = [BankTrace(bank=bank, transactions=transactions) for bank, transactions in results.items()]
         if not errors:
             statuses = _in_doubt_statuses(config, banks)
@@ -90,7 +93,7 @@ def _in_doubt_statuses(config: ClusterConfig, banks: Sequence[BankTrace]) -> dic
     held = (each.key for bank in banks for each in bank.transactions if each.state == TRANSACTION_STATE_PREPARED)
     keys = sorted(held, key=attrgetter("epoch"))
     with suppress(Unavailable, OutcomeUnknown), connect_gateway(config) as gateway:
-        return {key.payer: status for key, status in zip(keys, gateway.describe_in_doubt(keys), strict=True)}
+        return {key.payer: status for key, status in zip(keys, describe_in_doubt(gateway, keys), strict=True)}
     return {}
 
 

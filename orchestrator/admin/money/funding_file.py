@@ -7,7 +7,15 @@ from typing import NamedTuple
 
 from interbank import FailedPrecondition, IdempotencyConflict, NotStarted
 from interbank.connection import REQUEST_BYTES_MAX
-from interbank.v1.funding_pb2 import FundingBatch, FundingResult, FundingRow, RunBatchRequest
+from interbank.deadlines import deadlines
+from interbank.v1.funding_pb2 import (
+    FundingBatch,
+    FundingResult,
+    FundingRow,
+    PreviewLargeBatchRequest,
+    PreviewLargeBatchResponse,
+    RunBatchRequest,
+)
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, TransactionKind
 from nodes.common.errors import CommandError
 from nodes.core.closed_loop.batches import ErrorCode
@@ -19,6 +27,8 @@ from orchestrator.admin.registry.users import confirm
 _PART_ROWS = 100
 """A part is full at this size, so that the progress bar moves."""
 _PART_BYTES_MAX = REQUEST_BYTES_MAX - 1024
+_PREVIEW_TIMEOUT_S = 3600.0
+"""The gateway reads every earlier deposit or withdrawal."""
 _ANOTHER_RUN = "another run has ordered these rows: repeat the command to see what is left"
 _ADVICE: dict[int, str] = {
     ErrorCode.UNKNOWN_ACCOUNT: ": `cluster account ls` lists the accounts",
@@ -47,7 +57,7 @@ def preview_file(gateway: AdminClient, kind: Kind, key: str, file: FundingFile, 
     results, warnings = list[FundingResult](), list(file.warnings)
     if file.rows:
         try:
-            preview = gateway.preview_batch([batch(rows=rows) for rows in _pack([row] for row in file.rows)])
+            preview = _preview(gateway, [batch(rows=rows) for rows in _pack([row] for row in file.rows)])
         except FailedPrecondition as error:
             raise CommandError(f"no money was moved, because {error}") from None
         except NotStarted as error:
@@ -83,8 +93,9 @@ def run_plan(gateway: AdminClient, plan: Plan, actor: str, progress: Callable[[i
     """Order the planned rows, and return the declined ones. ``progress`` gets the number of decided rows."""
     planned, decided, declined = {row.line for row in plan.rows}, 0, list[FundingResult]()
     for part in plan.parts:
+        request = RunBatchRequest(batch=part, actor=actor)
         try:
-            results = confirm(partial(gateway.run_batch, RunBatchRequest(batch=part, actor=actor))).results
+            results = confirm(partial(gateway.call, request, deadlines.slow_call_s)).results
         except IdempotencyConflict as error:
             raise CommandError(_ANOTHER_RUN) from error
         if any(result.error for result in results):
@@ -92,6 +103,13 @@ def run_plan(gateway: AdminClient, plan: Plan, actor: str, progress: Callable[[i
         declined += [result for result in results if result.outcome != OUTCOME_COMMITTED]
         progress(decided := decided + sum(row.line in planned for row in part.rows))
     return sorted(declined, key=lambda result: result.row.line)
+
+
+def _preview(gateway: AdminClient, parts: Sequence[FundingBatch]) -> PreviewLargeBatchResponse:
+    preview = PreviewLargeBatchResponse()
+    for response in gateway.stream([PreviewLargeBatchRequest(batch=part) for part in parts], _PREVIEW_TIMEOUT_S):
+        preview.MergeFrom(response)
+    return preview
 
 
 def _pack(groups: Iterable[Sequence[FundingRow]]) -> Iterator[list[FundingRow]]:

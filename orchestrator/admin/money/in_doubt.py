@@ -4,10 +4,11 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from interbank import InvalidArgument, NotFound, OutcomeUnknown, Unavailable
+from interbank.deadlines import deadlines
 from interbank.names import format_transaction_id
 from interbank.v1 import bank_pb2, operator_pb2
 from nodes.core.models import IdempotencyKey, Kind
-from nodes.core.validation import format_payment_id
+from nodes.core.validation import INQUIRY_MAX, format_payment_id
 from orchestrator.admin.client import AdminClient, connect_bank, connect_gateway, query_banks
 from orchestrator.admin.money.audit import require_known_banks
 from orchestrator.config.topology import ClusterConfig
@@ -34,7 +35,7 @@ class InDoubtTransaction(NamedTuple):
 
 def list_in_doubt(config: ClusterConfig) -> tuple[list[InDoubtTransaction], dict[str, str]]:
     """Return the in-doubt transactions of all banks, and the error of each bank that could not be queried."""
-    results, errors = query_banks(config, AdminClient.list_in_doubt)
+    results, errors = query_banks(config, lambda bank: bank.call(bank_pb2.ListInDoubtRequest()).holds)
     holds = [(bank, hold) for bank, of_bank in results.items() for hold in of_bank]
     statuses = _query_gateway(config, [hold.key for _, hold in holds])
     transactions = [
@@ -57,10 +58,19 @@ def list_in_doubt(config: ClusterConfig) -> tuple[list[InDoubtTransaction], dict
     return transactions, errors
 
 
+def describe_in_doubt(gateway: AdminClient, keys: Sequence[bank_pb2.TransactionKey]) -> list[str]:
+    """Return the gateway's status of each in-doubt transaction, as one line of text."""
+    statuses: list[str] = []
+    for start in range(0, len(keys), INQUIRY_MAX):
+        request = operator_pb2.GetInDoubtStatusRequest(transactions=keys[start : start + INQUIRY_MAX])
+        statuses += gateway.call(request).statuses
+    return statuses
+
+
 def _query_gateway(config: ClusterConfig, keys: Sequence[bank_pb2.TransactionKey]) -> list[str]:
     try:
         with connect_gateway(config) as gateway:
-            return gateway.describe_in_doubt(keys)
+            return describe_in_doubt(gateway, keys)
     except (Unavailable, OutcomeUnknown) as error:
         return [f"cannot be queried: {error}"] * len(keys)
 
@@ -74,7 +84,8 @@ def retry_in_doubt(
     how many decisions it received. The second contains the error for each bank that could not be queried.
     """
     require_known_banks(config, banks)
-    return query_banks(config, AdminClient.retry_in_doubt, banks)
+    responses, errors = query_banks(config, lambda bank: bank.call(bank_pb2.SendInquiryRequest()), banks)
+    return {bank: (response.requested, response.decided) for bank, response in responses.items()}, errors
 
 
 def resolve_in_doubt(
@@ -89,7 +100,7 @@ def resolve_in_doubt(
     with connect_bank(config, bank) as participant, connect_gateway(config) as gateway:
         held = {
             format_transaction_id(hold.key.payment_id, hold.key.payer): hold.key
-            for hold in participant.list_in_doubt()
+            for hold in participant.call(bank_pb2.ListInDoubtRequest()).holds
         }
         found = [name for name, key in held.items() if payment_id in (name, format_payment_id(key.payment_id))]
         if not found:
@@ -101,10 +112,9 @@ def resolve_in_doubt(
                 f" {candidates}"
             )
         key = held[found[0]]
-        gateway.resolve_in_doubt(
-            operator_pb2.ResolveInDoubtRequest(
-                bank=bank, transaction=key, commit=commit, actor=actor, reason=reason
-            )
+        request = operator_pb2.ResolveInDoubtRequest(
+            bank=bank, transaction=key, commit=commit, actor=actor, reason=reason
         )
-        participant.retry_in_doubt()
+        gateway.call(request, deadlines.slow_call_s)
+        participant.call(bank_pb2.SendInquiryRequest())
     return key.payment_id, key.payer

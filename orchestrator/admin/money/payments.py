@@ -2,14 +2,16 @@
 
 import json
 from collections import deque
+from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
-from interbank.v1.operator_pb2 import FoundPayment
+from interbank.deadlines import deadlines
+from interbank.v1.operator_pb2 import FoundPayment, SearchPaymentsRequest
 from nodes.core.models import Kind, Outcome, Reason
 from nodes.telemetry.archives import list_files, read_lines
 from nodes.telemetry.logs import format_time
-from orchestrator.admin.client import connect_gateway
+from orchestrator.admin.client import AdminClient, connect_gateway
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.topology import ClusterConfig
 
@@ -36,8 +38,14 @@ def fetch_latest(config: ClusterConfig, count: int, user: str = "", reference: s
     receipts show it. Raises `ClientError`.
     """
     with connect_gateway(config) as gateway:
-        found = gateway.search_payments(user=user, short_reference=reference, page_size=min(count, 500))
-        return list(map(_to_line, islice(found, count)))
+        request = SearchPaymentsRequest(user=user, short_reference=reference, page_size=min(count, 500))
+        return list(map(_to_line, islice(search_payments(gateway, request), count)))
+
+
+def search_payments(gateway: AdminClient, request: SearchPaymentsRequest) -> Iterator[FoundPayment]:
+    """Yield the decisions that ``request`` selects, newest first."""
+    for page in gateway.pages(request, deadlines.slow_call_s):
+        yield from page.payments
 
 
 def _to_line(found: FoundPayment) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Carries out payout runs and saves their files, for `cluster payout`."""
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from datetime import tzinfo
@@ -12,6 +12,7 @@ from google.protobuf.json_format import MessageToDict
 
 from interbank import ClientError, Unavailable
 from interbank.csv_writer import CsvWriter, Dialect
+from interbank.deadlines import deadlines
 from interbank.money import format_money
 from interbank.v1 import payout_pb2 as pb
 from nodes.common.errors import CommandError
@@ -23,6 +24,8 @@ from orchestrator.admin.client import AdminClient
 from orchestrator.admin.registry.users import confirm
 from orchestrator.output.console import Progress, render_table
 
+PAYOUT_TIMEOUT_S = 900.0
+"""For a call in which the gateway moves the money of up to 5,000 accounts, and lets payments go first."""
 _POLL_INTERVAL_S = 2.0
 _SHIPMENT_TIMEOUT_S = 300.0
 _ENUMS = {
@@ -38,9 +41,21 @@ def count(run: pb.PayoutRun, *states: int) -> int:
     return sum(total.count for total in run.totals if not states or total.state in states)
 
 
+def list_runs(gateway: AdminClient) -> Iterator[pb.PayoutRun]:
+    """Yield the payout runs, newest first."""
+    for page in gateway.pages(pb.ListPayoutRunsRequest(), deadlines.slow_call_s):
+        yield from page.runs
+
+
+def list_payouts(gateway: AdminClient, request: pb.ListPayoutsRequest) -> Iterator[pb.Payout]:
+    """Yield the payouts that ``request`` selects."""
+    for page in gateway.pages(request, deadlines.slow_call_s):
+        yield from page.payouts
+
+
 def find_unfinished(gateway: AdminClient, bank: str, window: int) -> pb.PayoutRun | None:
     """Return a run for these accounts that has been started, and whose file nobody has received yet."""
-    for run in gateway.list_payout_runs():
+    for run in list_runs(gateway):
         is_open = 0 < count(run, pb.PAYOUT_STATE_OPEN) == count(run) - count(run, pb.PAYOUT_STATE_LEFT_OUT)
         is_waiting = run.pain_version and is_open and not (run.downloads or run.is_executed)
         if (run.bank, run.window) == (bank, window) and (run.state == pb.PAYOUT_RUN_STATE_STARTED or is_waiting):
@@ -53,11 +68,13 @@ def finish(gateway: AdminClient, run: pb.PayoutRun, actor: str, confirmation: st
     with Progress(total := count(run)) as progress:
         progress.update("withdrawing the money")
         thread = ThreadPoolExecutor(1)
-        call = thread.submit(confirm, lambda: gateway.start_payout_run(run.id, actor, confirmation))
+        request = pb.StartPayoutRunRequest(run_id=run.id, actor=actor, recovery_confirmation=confirmation)
+        call = thread.submit(confirm, lambda: gateway.call(request, PAYOUT_TIMEOUT_S).run)
         thread.shutdown(wait=False)
         while wait([call], _POLL_INTERVAL_S).not_done:
             with suppress(ClientError):  # The run reports the error if it lasts.
-                done = total - count(gateway.get_payout_run(run.id), pb.PAYOUT_STATE_PLANNED)
+                current = gateway.call(pb.GetPayoutRunRequest(run_id=run.id)).run
+                done = total - count(current, pb.PAYOUT_STATE_PLANNED)
                 progress.update(f"{done:,} of {total:,} payouts are done", done)
     return call.result()
 
@@ -68,7 +85,8 @@ def download(gateway: AdminClient, run_id: str, actor: str) -> pb.DownloadPayout
     with Progress() as progress:
         while time.monotonic() < deadline_s:
             try:
-                return gateway.download_payout_file(run_id, actor)
+                request = pb.DownloadPayoutFileRequest(run_id=run_id, actor=actor)
+                return gateway.call(request, deadlines.slow_call_s)
             except Unavailable as error:
                 if error.reason != "NOT_SHIPPED":
                     raise

@@ -11,7 +11,8 @@ from interbank import ClientError
 from interbank.connector import OWN_ACCOUNTS, UNAPPLIED
 from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
-from interbank.v1.bank_pb2 import ReconcileResponse
+from interbank.v1.bank_pb2 import ReconcileRequest, ReconcileResponse
+from interbank.v1.operator_pb2 import GetStatusRequest
 from nodes.audit.reconcile import Finding
 from nodes.common.errors import CommandError
 from nodes.core.own_ledger.participant import BACKLOG_AGE_MAX_US
@@ -21,6 +22,8 @@ from orchestrator.output.console import render_table
 from orchestrator.output.formats import pluralize
 
 _ATTEMPTS = 3
+_TIMEOUT_S = 3600.0
+"""The bank reads every transfer that it has ever made, and gives up on a ledger that stops answering."""
 
 
 class Correction(NamedTuple):
@@ -40,6 +43,11 @@ class Correction(NamedTuple):
         return {name: minor for name, minor in changes.items() if minor}
 
 
+def compare_ledger(bank: AdminClient) -> ReconcileResponse:
+    """Compare a bank's own ledger with its node's records. Raises `interbank.ClientError`."""
+    return bank.call(ReconcileRequest(), _TIMEOUT_S)
+
+
 def is_reconciled(found: ReconcileResponse) -> bool:
     """Return whether the ledger matches the node's records and the node has not stopped."""
     return not (found.difference_count or found.findings or found.stopped)
@@ -53,21 +61,22 @@ def correct_ledger(
     ``confirm`` receives the differences first, and can raise an exception to cancel. Only the confirmed
     differences are corrected. Raises `CommandError` or `interbank.ClientError`.
     """
-    found = bank.reconcile()
+    found = compare_ledger(bank)
     if not (found.difference_count or found.stopped or _has_old_outbox(bank)):
         return Correction(found, found)
     # The differences can change even while the node is stopped, because an in-doubt payment may be decided or an
     # authorization may expire.
     for _ in range(_ATTEMPTS):
         confirm(found)
-        found = bank.reconcile(correct=True, actor=actor, reason=reason, digest=found.digest)
+        request = ReconcileRequest(correct=True, actor=actor, reason=reason, digest=found.digest)
+        found = bank.call(request, _TIMEOUT_S)
         if found.pending_corrections:
             raise CommandError(
                 f"the ledger has not yet applied {pluralize(found.pending_corrections, 'correction')}: run"
                 " `cluster status` to find the cause, and then run `cluster reconcile` again"
             )
         if found.is_corrected:
-            return Correction(found, bank.reconcile())
+            return Correction(found, compare_ledger(bank))
     raise CommandError(
         "the differences keep changing, so none was corrected and the node remains stopped: try again"
     )
@@ -76,14 +85,14 @@ def correct_ledger(
 def _has_old_outbox(bank: AdminClient) -> bool:
     # A transfer for which the connector always fails does not count as a difference, but only a correction can
     # remove it from the outbox.
-    return bank.status().bank.own_ledger.oldest_ms * 1000 >= BACKLOG_AGE_MAX_US
+    return bank.call(GetStatusRequest()).bank.own_ledger.oldest_ms * 1000 >= BACKLOG_AGE_MAX_US
 
 
 def audit_own_ledger(config: ClusterConfig, name: str) -> list[Finding]:
     """Reconcile a bank's own ledger and return the findings. An unreadable ledger also counts as a finding."""
     try:
         with connect_bank(config, name) as bank:
-            found = bank.reconcile()
+            found = compare_ledger(bank)
     except ClientError as error:
         return [Finding("own ledger", name, f"the ledger could not be reconciled: {error}")]
     messages = [f"the node has stopped, because {found.stopped}"] if found.stopped else []

@@ -1,17 +1,19 @@
-"""Formats what the banks owe each other as text: their current positions, and settlement windows."""
+"""Reads and formats what the banks owe each other: their current positions, and settlement windows."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from interbank.deadlines import deadlines
 from interbank.money import format_amount
 from interbank.v1 import settlement_pb2 as pb
+from interbank.v1.operator_pb2 import CreateSnapshotRequest
 from nodes.common.local_time import format_with_offset
 from nodes.core.settlement import check_positions
 from nodes.presentation.settlement import Settlement, describe_debt, describe_state
 from nodes.wire.codec import positions_from_proto
-from orchestrator.admin.client import connect_gateway
+from orchestrator.admin.client import AdminClient, connect_gateway
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.output.console import render_table
 from orchestrator.output.formats import pluralize
@@ -21,11 +23,17 @@ _ATTEMPTS = 3
 """A reconnect during a snapshot can cause a spurious imbalance, so only one that persists is reported."""
 
 
+def list_windows(gateway: AdminClient) -> Iterator[pb.Window]:
+    """Yield all settlement windows, newest first, without their reports."""
+    for page in gateway.pages(pb.ListWindowsRequest(page_size=100)):
+        yield from page.windows
+
+
 def current_settlement(config: ClusterConfig) -> Settlement:
     """Return the positions of a running cluster. Raises `interbank.ClientError` without the gateway."""
     with connect_gateway(config) as gateway:
         for _ in range(_ATTEMPTS):
-            snapshot = gateway.take_snapshot(allow_absent=True)
+            snapshot = gateway.call(CreateSnapshotRequest(allow_absent=True), deadlines.slow_call_s)
             positions = positions_from_proto(snapshot.banks)
             if not check_positions(positions, snapshot.absent_banks):
                 break

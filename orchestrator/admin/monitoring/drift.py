@@ -6,6 +6,7 @@ Each difference is reported as a message of the form ``problem: remedy``.
 from collections.abc import Iterator
 from contextlib import suppress
 
+from interbank.deadlines import deadlines
 from nodes.control.client import Nodes, SupervisorNotRunning, fetch_supervisor
 from nodes.telemetry.warning_codes import NodeWarning, WarningCode
 from orchestrator.admin.client import connect_gateway
@@ -31,7 +32,7 @@ def check_applied_settings(config: ClusterConfig) -> Iterator[NodeWarning]:
     Raises `CommandError` and `interbank.ClientError`.
     """
     with connect_gateway(config) as gateway:
-        response = gateway.apply_banks(declare_settings(config, "supervisor"))
+        response = gateway.call(declare_settings(config, "supervisor"), deadlines.slow_call_s)
         outdated = list_changed_elsewhere(config, gateway) if response.changes else set()
     incident = "follow `docs/how-to/incident-response.md#the-operators-key`"
     for change in response.changes:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from interbank.deadlines import deadlines
 from interbank.v1.admin_pb2 import CheckProviderRequest, CheckProviderResponse
 from nodes.security.provider_check import DURATION_MAX_S, REDIRECT_URIS_MAX
 from nodes.telemetry.warning_codes import NodeWarning, WarningCode
@@ -26,7 +27,7 @@ def probe_provider(config: ClusterConfig, name: str) -> CheckProviderResponse:
     declared = declare_provider(config, name, config.providers[name])
     request = CheckProviderRequest(provider=declared, redirect_uris=list_redirect_uris(config, name))
     with connect_gateway(config) as gateway:
-        return gateway.check_provider(request, DURATION_MAX_S)
+        return gateway.call(request, deadlines.call_s + DURATION_MAX_S)
 
 
 def check_providers(config: ClusterConfig) -> Iterator[NodeWarning]:

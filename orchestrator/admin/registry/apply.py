@@ -114,7 +114,7 @@ def wait_for_gateway(config: ClusterConfig, timeout_s: float) -> None:
     while time.monotonic() < deadline_s:
         for member in config.members_of("gateway"):
             with suppress(Unavailable, OutcomeUnknown), connect_member(config, member) as gateway:
-                gateway.list_users(page_size=1)
+                gateway.call(pb.ListUsersRequest(page_size=1))
                 return
         time.sleep(backoff_s(started_s, *_PAUSE_RANGE_S))
 
@@ -207,7 +207,7 @@ def _wait_for_accounts(gateway: AdminClient, dry_run: pb.ApplyBanksRequest) -> l
     """Return the gateway's notes once no connected bank has accounts left to open."""
     remaining, deadline = 0, Deadline(0)
     started_s = time.monotonic()
-    while (response := gateway.apply_banks(dry_run)).accounts_opening:
+    while (response := gateway.call(dry_run, deadlines.slow_call_s)).accounts_opening:
         if response.accounts_opening != remaining:
             remaining, deadline = response.accounts_opening, Deadline(deadlines.attempt_s)
         elif deadline.has_expired():

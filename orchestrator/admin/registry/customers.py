@@ -1,36 +1,32 @@
 """The client with which a bank manages its customers. It needs only the bank's certificate and the gateway."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any
 
 from tenacity import Retrying
 
 from interbank import retry
-from interbank.connection import Connection
 from interbank.names import PeerKind, is_bank_name
 from interbank.tls import Tls, TlsFiles
 from interbank.v1 import customer_pb2 as pb
-from interbank.v1 import customer_pb2_grpc
 from nodes.common.errors import CommandError
 from nodes.core.users.enrolment import BATCH_MAX
+from nodes.rpc.calls import Response
 from nodes.security.certificate_store import RENEWED_NAME, CertificateStore
+from orchestrator.admin.connection import NodeConnection
 from orchestrator.config.paths import ClusterFolder
-
-_Response = TypeVar("_Response")
 
 _RETRY_FOR_S = 15.0
 """Longer than a takeover of the gateway, and than the wait for its rate limit."""
 
 
-class CustomerClient(Connection):
+class CustomerClient(NodeConnection):
     """A bank's blocking connection to the gateway. Every method retries, and can raise `interbank.ClientError`."""
 
-    def _open(self) -> None:
-        super()._open()
-        self._stub = customer_pb2_grpc.CustomerServiceStub(self._channel)
-
-    def _retry(self, get_method: Callable[[], Callable[..., _Response]], request: Any) -> _Response:
-        return Retrying(**retry.policy(_RETRY_FOR_S))(lambda: self._call(get_method, request))
+    def _call(self, get_method: Callable[[], Callable[..., Response]], request: Any, **options: Any) -> Response:
+        attempt = partial(super()._call, get_method, request, **options)
+        return Retrying(**retry.policy(_RETRY_FOR_S))(attempt)
 
     def enrol(self, customers: Sequence[Mapping[str, str]], reason: str) -> Iterator[pb.Customer]:
         """Enrol customers in batches of 100, and yield them. Each mapping contains ``name`` and ``subject``."""
@@ -38,7 +34,7 @@ class CustomerClient(Connection):
             request = pb.EnrolCustomersRequest(reason=reason)
             for fields in customers[start : start + BATCH_MAX]:
                 request.customers.add(**fields)
-            yield from self._retry(lambda: self._stub.EnrolCustomers, request).customers
+            yield from self.call(request).customers
 
     def relink(self, customers: Sequence[Mapping[str, str]], reason: str) -> Iterator[pb.Customer]:
         """Link existing customers to new OIDC subjects in batches of 100, and yield the customers.
@@ -49,22 +45,17 @@ class CustomerClient(Connection):
             request = pb.RelinkCustomersRequest(reason=reason)
             for fields in customers[start : start + BATCH_MAX]:
                 request.customers.add(**fields)
-            yield from self._retry(lambda: self._stub.RelinkCustomers, request).customers
+            yield from self.call(request).customers
 
     def remove(self, name: str, reason: str) -> pb.Customer:
         """Remove a customer."""
         request = pb.RemoveCustomerRequest(name=name, reason=reason)
-        return self._retry(lambda: self._stub.RemoveCustomer, request).customer
+        return self.call(request).customer
 
     def customers(self) -> Iterator[pb.Customer]:
         """Yield all customers, ordered by name."""
-        request = pb.ListCustomersRequest()
-        while True:
-            page = self._retry(lambda: self._stub.ListCustomers, request)
+        for page in self.pages(pb.ListCustomersRequest()):
             yield from page.customers
-            if not page.next_page_token:
-                return
-            request.page_token = page.next_page_token
 
 
 def load_bank_tls(folder: ClusterFolder, bank: str | None) -> Tls:

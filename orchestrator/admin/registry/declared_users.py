@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from msgspec.structs import asdict
 
+from interbank.deadlines import deadlines
 from interbank.v1 import access_pb2
 from interbank.v1 import admin_pb2 as pb
 from nodes.common.errors import CommandError
@@ -123,7 +124,7 @@ def _send_pages(
         request.is_last = start + len(request.users) == len(users)
         first = bisect_right(confirmed, request.after, key=attrgetter("name"))
         request.confirmed[:] = [each.id for each in confirmed[first : first + _PAGE_CHANGES_MAX]]
-        response = gateway.apply_users(request)
+        response = gateway.call(request, deadlines.slow_call_s)
         result.changes.extend(response.changes)
         result.unapplied.extend(response.unapplied)
         request.after = response.next_after

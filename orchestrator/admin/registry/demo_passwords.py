@@ -6,6 +6,7 @@ gRPC is loaded only to ask a running gateway, because `cluster up --foreground` 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
+from interbank.v1.admin_pb2 import ListUsersRequest, MatchUsersRequest
 from nodes.common.errors import CommandError, ConfigError
 from nodes.control.client import is_responding
 from nodes.core.process_names import GATEWAY
@@ -79,10 +80,13 @@ def _ask_gateway(
     with suppress(ClientError), connect_gateway(config) as gateway:
         for digest, password in passwords.items():
             for start in range(0, len(names), _CANDIDATES_MAX):
-                for user in gateway.match_users(names[start : start + _CANDIDATES_MAX], digest).users:
+                request = MatchUsersRequest()
+                for name in names[start : start + _CANDIDATES_MAX]:
+                    request.candidates.add(name=name, password_digest=digest)
+                for user in gateway.call(request).users:
                     found[user.name] = "" if user.is_disabled and user.name != enabling else password
         for name in set(listed) - found.keys():
-            if any(user.name == name for user in gateway.list_users(prefix=name, page_size=1).users):
+            if any(user.name == name for user in gateway.call(ListUsersRequest(prefix=name, page_size=1)).users):
                 found[name] = ""
         return found
     return None

@@ -3,7 +3,7 @@
 from collections import Counter
 
 from interbank.money import format_money
-from interbank.v1.operator_pb2 import BankStatus
+from interbank.v1.operator_pb2 import BankStatus, GetStatusRequest
 from orchestrator.admin.client import query_banks
 from orchestrator.admin.registry.declared_users import UsersPlan
 from orchestrator.admin.registry.users import list_users
@@ -16,7 +16,7 @@ def review_opening_balances(config: ClusterConfig, plan: UsersPlan) -> tuple[lis
     if not totals_minor:
         return [], False
     banks = sorted(totals_minor)
-    statuses, _ = query_banks(config, lambda node: node.status().bank, banks)
+    statuses, _ = query_banks(config, lambda node: node.call(GetStatusRequest()).bank, banks)
     notes, may_refuse = [], False
     for bank in banks:
         note = f"the new opening balances at {bank} add up to {format_money(totals_minor[bank], config.currency)}"

@@ -4,6 +4,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from copy import deepcopy
 
+from interbank.deadlines import deadlines
 from interbank.money import parse_amount
 from interbank.sanitize import decode_text
 from interbank.v1 import admin_pb2 as pb
@@ -68,14 +69,15 @@ def list_changed_elsewhere(config: ClusterConfig, gateway: AdminClient) -> set[s
     if not config.folder.exported_config.exists():
         return set()
     known = parse_config(decode_text(config.folder.exported_config.read_bytes()), config.folder.config)
-    return {change.name for change in gateway.apply_banks(declare_settings(known, "operator")).changes}
+    plan = gateway.call(declare_settings(known, "operator"), deadlines.slow_call_s)
+    return {change.name for change in plan.changes}
 
 
 def plan_settings(
     config: ClusterConfig, gateway: AdminClient, dry_run: pb.ApplyBanksRequest
 ) -> pb.ApplyBanksResponse:
     """Return what the request of `declare_settings` would change. Raises `CommandError` and `ClientError`."""
-    plan = gateway.apply_banks(dry_run)
+    plan = gateway.call(dry_run, deadlines.slow_call_s)
     _refuse_outdated_copy(config, gateway, plan)
     return plan
 
@@ -95,7 +97,7 @@ def send_settings(gateway: AdminClient, dry_run: pb.ApplyBanksRequest) -> pb.App
     """Make the changes that the request of `declare_settings` only asks about. Raises `ClientError`."""
     request = deepcopy(dry_run)
     request.dry_run = False
-    return gateway.apply_banks(request)
+    return gateway.call(request, deadlines.slow_call_s)
 
 
 def trust_addresses(config: ClusterConfig, actor: str) -> list[pb.AppliedChange]:

@@ -25,6 +25,7 @@ from functools import partial
 from pathlib import Path
 from uuid import uuid4
 
+from interbank.deadlines import deadlines
 from interbank.sanitize import escape_formula, quote
 from interbank.spreadsheets import fold_column_name
 from interbank.v1 import admin_pb2 as pb
@@ -100,7 +101,7 @@ class UserImport:
         for start in range(0, len(rows), _CALL_MAX):
             page = rows[start : start + _CALL_MAX]
             query = pb.PreviewUserImportRequest(members=[row.member for row in page], renew=self._renew)
-            self._plan += zip(page, self._gateway.preview_user_import(query).verdicts, strict=True)
+            self._plan += zip(page, self._gateway.call(query, deadlines.slow_call_s).verdicts, strict=True)
         for row, verdict in self._plan:
             if error := self._compare_with_links(row, verdict) or verdict.error:
                 errors[row.line] = error
@@ -173,7 +174,7 @@ class UserImport:
     def _send(self, rows: Sequence[MemberRow], actor: str, reason: str, report: ImportReport) -> None:
         members = [row.member for row in rows]
         request = pb.ImportUsersRequest(members=members, renew=self._renew, actor=actor, reason=reason)
-        response = confirm(partial(self._gateway.import_users, request))
+        response = confirm(partial(self._gateway.call, request, deadlines.slow_call_s))
         for row, verdict in zip(rows, response.verdicts, strict=True):
             if link := describe_link(self._config, pb.AddUserResponse(user=_CUSTOMER, link=verdict.link)):
                 self._rows[row.member.name] |= link

@@ -12,6 +12,7 @@ from interbank import OutcomeUnknown, Unavailable, retry
 from interbank.deadlines import deadlines
 from interbank.v1 import admin_pb2, checkout_pb2
 from interbank.v1.access_pb2 import ROLE_CUSTOMER
+from interbank.v1.operator_pb2 import GetStatusRequest
 from nodes.common.errors import CommandError
 from nodes.common.local_time import format_with_offset
 from nodes.common.waiting import Deadline
@@ -48,17 +49,14 @@ def require_running(config: ClusterConfig) -> None:
 def _responds(config: ClusterConfig) -> bool:
     if config.folder.has_certificates:
         with suppress(Unavailable, OutcomeUnknown), connect_gateway(config) as gateway:
-            return bool(gateway.status())
+            return bool(gateway.call(GetStatusRequest()))
     return False
 
 
 def list_users(config: ClusterConfig, prefix: str = "") -> Iterator[admin_pb2.User]:
     """Yield the gateway's users whose names start with ``prefix``. Raises `interbank.ClientError`."""
     with connect_gateway(config) as gateway:
-        page = gateway.list_users(prefix=prefix)
-        yield from page.users
-        while page.next_page_token:
-            page = gateway.list_users(prefix=prefix, page_token=page.next_page_token)
+        for page in gateway.pages(admin_pb2.ListUsersRequest(prefix=prefix)):
             yield from page.users
 
 
@@ -71,10 +69,10 @@ def send_change(config: ClusterConfig, request: Request) -> tuple[list[str], dic
     request.idempotency_key, banks = uuid4().hex, {each.bank for each in request.accounts}
     with connect_gateway(config) as gateway:
         if isinstance(request, admin_pb2.AddUserRequest):
-            added = confirm(partial(gateway.add_user, request))
+            added = confirm(partial(gateway.call, request))
             user, link, notes = added.user, describe_link(config, added), []
         else:
-            changed = confirm(partial(gateway.change_user, request))
+            changed = confirm(partial(gateway.call, request, deadlines.slow_call_s))
             user, notes = changed.user, [describe_revoked(mandate) for mandate in changed.revoked_mandates]
             link = describe_link(config, changed)
         if link:
@@ -91,7 +89,7 @@ def send_change(config: ClusterConfig, request: Request) -> tuple[list[str], dic
         with suppress(Unavailable, OutcomeUnknown):
             while _pending(user, banks) and not deadline.has_expired():
                 time.sleep(deadline.pause_s)
-                [user] = gateway.list_users(prefix=user.name, page_size=1).users
+                [user] = gateway.call(admin_pb2.ListUsersRequest(prefix=user.name, page_size=1)).users
     for account in user.accounts:
         if account.bank in banks and account.refusal:
             notes.append(describe_unopened(user.name, account.refusal))
@@ -136,7 +134,7 @@ def secure_user(config: ClusterConfig, name: str, actor: str, reason: str) -> ad
     """Secure a compromised user's account, retrying until that completes. Raises `interbank.ClientError`."""
     request = admin_pb2.SecureUserRequest(name=name, actor=actor, reason=reason, idempotency_key=uuid4().hex)
     with connect_gateway(config) as gateway:
-        return confirm(partial(gateway.secure_user, request))
+        return confirm(partial(gateway.call, request, deadlines.slow_call_s))
 
 
 def describe_revoked(mandate: checkout_pb2.Mandate) -> str:

@@ -2,8 +2,7 @@
 
 import json
 import sys
-from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -28,6 +27,12 @@ from orchestrator.cli.options import Group, by_option, folder_option, output_opt
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import DECLINED, FAILED, OK
+
+if TYPE_CHECKING:
+    from interbank.v1 import account_pb2 as pb
+    from orchestrator.admin.client import AdminClient
+
+    _Decided = pb.ChangeAccountResponse | pb.ReversePaymentResponse | pb.VoidAuthorizationResponse
 
 _RETRY_FOR_S = 30.0
 _SUMS = "posted", "held", "reserved", "available"
@@ -66,12 +71,18 @@ def account_ls(*, bank: str, user: str, status: str | None, output: str, folder:
       cluster account ls --of alice
       cluster account ls --bank HDFC --status frozen -o json
     """
+    from interbank.v1 import payment_pb2
+    from interbank.v1.account_pb2 import ListAccountsRequest
     from nodes.core.ledger import AccountStatus
     from orchestrator.admin.client import connect_gateway
+    from orchestrator.admin.money.accounts import list_accounts
     from orchestrator.config.cluster_yaml import load_config
 
+    request = ListAccountsRequest(bank=bank, user=user)
+    if status:
+        request.status = payment_pb2.AccountStatus.ValueType(AccountStatus[status.upper()])
     with connect_gateway(load_config(folder.config)) as gateway:
-        listed = gateway.list_accounts(bank=bank, user=user, status=status and AccountStatus[status.upper()])
+        listed = list_accounts(gateway, request)
     names = {each.value: each.name.lower() for each in AccountStatus}
     accounts: list[dict[str, Any]] = [
         {"account": each.account, "status": names.get(each.status, "unknown"), "currency": each.currency}
@@ -133,7 +144,7 @@ def _add_change(name: str, kind: Kind, summary: str, details: str, example: str)
         fields |= {"amount_minor": _parse_amount(amount, config.currency, "AMOUNT"), "currency": config.currency}
         request = ChangeAccountRequest(kind=TransactionKind.ValueType(kind), **fields)
         with connect_gateway(config) as gateway:
-            _order(gateway.change_account, request, output)
+            _order(gateway, request, output)
 
     moves_money = kind in FUNDING
     command = _transaction_options(change, is_id_required=moves_money)
@@ -225,7 +236,7 @@ def payment_refund(*, amount: str | None, output: str, folder: ClusterFolder, **
     config = load_config(folder.config)
     amount_minor = None if amount is None else _parse_amount(amount, config.currency, "--amount")
     with connect_gateway(config) as gateway:
-        _order(gateway.reverse_payment, ReversePaymentRequest(amount_minor=amount_minor, **fields), output)
+        _order(gateway, ReversePaymentRequest(amount_minor=amount_minor, **fields), output)
 
 
 @click.command("void")
@@ -271,10 +282,10 @@ def payment_void(*, name: str, user: str, output: str, folder: ClusterFolder, **
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="ID|KEY") from error
     with connect_gateway(load_config(folder.config)) as gateway:
-        _order(gateway.void_authorization, VoidAuthorizationRequest(**fields), output)
+        _order(gateway, VoidAuthorizationRequest(**fields), output)
 
 
-def _order(call: Callable[[Any], Any], request: Any, output: str) -> None:
+def _order(gateway: "AdminClient", request: Any, output: str) -> None:
     """Repeat a request, under one id, until the gateway has decided it. Report the outcome and exit."""
     from interbank import ClientError, IdempotencyConflict, retry
     from interbank.models import new_payment_id
@@ -282,7 +293,7 @@ def _order(call: Callable[[Any], Any], request: Any, output: str) -> None:
     request.payment_id = request.payment_id or new_payment_id()
     transaction_id = transaction_id_from_key(request.payment_id, BY_OPERATOR)
     try:
-        response = retry.call_with_retries(lambda: call(request), _RETRY_FOR_S)
+        response: _Decided = retry.call_with_retries(lambda: gateway.call(request), _RETRY_FOR_S)
     except IdempotencyConflict as error:
         raise CommandError(
             f"this --id was used for a different request: `cluster payment show {transaction_id}` shows it"
@@ -305,7 +316,7 @@ def _order(call: Callable[[Any], Any], request: Any, output: str) -> None:
     if Reason(decided.reason) is Reason.BANK_UNAVAILABLE:
         details.append("when the bank is available, try again with a new --id")
     replay = " (the recorded outcome of this --id; nothing was done again)" if response.replayed else ""
-    fields = {"payment_id": decided.payment_id, "kind": kind, "account": name, "outcome": outcome}
+    fields: dict[str, Any] = {"payment_id": decided.payment_id, "kind": kind, "account": name, "outcome": outcome}
     fields |= {
         "transaction_id": transaction_id,
         "reason": reason,

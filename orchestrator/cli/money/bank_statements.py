@@ -77,6 +77,7 @@ def deposit_statement(
       cluster account deposit-statement statements.zip --yes
       cluster account deposit-statement may.xml --correct=-4.90 --reason "The bank omits its fee"
     """
+    from interbank.deadlines import deadlines
     from nodes.bank_statements.transfers import group_transfers, request_import
     from orchestrator.admin.client import connect_gateway
     from orchestrator.admin.registry.users import confirm
@@ -86,7 +87,7 @@ def deposit_statement(
     earlier_cash_minor = _parse(earlier_cash, parse_amount, config.currency, "--earlier-cash")
     query = _read_query(files, correct, reason, config.currency)
     with connect_gateway(config) as gateway:
-        preview = confirm(lambda: gateway.preview_statement(query))
+        preview = confirm(lambda: gateway.call(query, deadlines.slow_call_s))
         before = after = group_transfers(preview.transfers)
         for transfer in preview.missing:
             click.echo(
@@ -184,15 +185,16 @@ def _import(
 ) -> "Transfers":
     """Import a statement, and show meanwhile how many of the ``count`` transfers that were due are done."""
     from interbank import ClientError
+    from interbank.deadlines import deadlines
     from nodes.bank_statements.transfers import group_transfers
     from orchestrator.admin.registry.users import confirm
 
     with Progress(count) as progress, ThreadPoolExecutor(1) as thread:
         progress.update("importing the statement")
-        call = thread.submit(confirm, lambda: gateway.import_statement(request))
+        call = thread.submit(confirm, lambda: gateway.call(request, deadlines.slow_call_s))
         while wait([call], _PROGRESS_INTERVAL_S).not_done:
             with suppress(ClientError):  # The import reports the error if it lasts.
-                done = count - len(group_transfers(gateway.preview_statement(query).transfers).due)
+                done = count - len(group_transfers(gateway.call(query, deadlines.slow_call_s).transfers).due)
                 progress.update(f"{done:,} of {count:,} transfers are done", done)
     return group_transfers(call.result().transfers)
 

@@ -91,6 +91,8 @@ def books(
       cluster books 2027-01 -o csv > january.csv
       cluster books --line other_deposits
     """
+    from interbank.deadlines import deadlines
+    from interbank.v1.reconciliation_pb2 import GetReconciliationRequest, ListReconciliationItemsRequest
     from nodes.presentation import reconciliation as words
     from orchestrator.admin.client import connect_gateway
     from orchestrator.admin.money.books import describe_report
@@ -103,13 +105,14 @@ def books(
     with connect_gateway(config) as gateway:
         window = _find_window(gateway, period, zone)
         number = window.number if window else 0
+        code = words.line_code(line or "cash_in_drawers")
+        request = ListReconciliationItemsRequest(bank=bank, window=number, line=code)
         if line:
-            _print_items(gateway.list_reconciliation_items(bank, number, words.line_code(line)), output, dialect)
+            _print_items(gateway.pages(request, deadlines.slow_call_s), output, dialect)
             return
-        figures = gateway.get_reconciliation(bank, number)
+        figures = gateway.call(GetReconciliationRequest(bank=bank, window=number), deadlines.slow_call_s)
         report = words.Report(figures, words.name_period(window, zone, figures.last_date))
-        pages = gateway.list_reconciliation_items(bank, number, words.line_code("cash_in_drawers"))
-        drawers = [item for page in pages for item in page.items]
+        drawers = [item for page in gateway.pages(request, deadlines.slow_call_s) for item in page.items]
     if output == "json":
         click.echo(json.dumps(report.to_json() | {"drawers": [*map(words.item_to_json, drawers)]}))
     elif output == "csv":
@@ -122,13 +125,15 @@ def books(
 
 
 def _find_window(gateway: "AdminClient", period: str, zone: tzinfo) -> "Window | None":
+    from interbank.v1.settlement_pb2 import GetWindowRequest
     from nodes.presentation.reconciliation import month_of
+    from orchestrator.admin.money.settlement import list_windows
 
     if period == "now":
         return None
     if period.isdigit():
-        return gateway.get_window(int(period))
-    for window in gateway.list_windows():
+        return gateway.call(GetWindowRequest(number=int(period))).window
+    for window in list_windows(gateway):
         if window.HasField("closed_at") and (month := month_of(window, zone)) and f"{month:%Y-%m}" == period:
             return window
     raise CommandError(f"no closed window covers the month {period}; pass a number from `cluster settlement ls`")

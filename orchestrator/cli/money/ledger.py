@@ -265,11 +265,12 @@ def payment_show(*, name: str, output: str, folder: ClusterFolder) -> None:
     from google.protobuf.json_format import MessageToDict
 
     from interbank.models import errors_naming
+    from interbank.v1.operator_pb2 import TracePaymentRequest
     from orchestrator.admin.client import connect_gateway
     from orchestrator.config.cluster_yaml import load_config
 
     with errors_naming(name, "ID"), connect_gateway(load_config(folder.config)) as gateway:
-        response = gateway.show_payment(id_from_name(name))
+        response = gateway.call(TracePaymentRequest(payment_id=id_from_name(name)))
     if output == "json":
         click.echo(json.dumps(MessageToDict(response, preserving_proto_field_name=True), indent=2))
         return

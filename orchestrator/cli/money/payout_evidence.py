@@ -29,10 +29,12 @@ def confirm_recovery(
 
     Raises `CommandError` unless the operator confirms it.
     """
+    from interbank.deadlines import deadlines
+    from interbank.v1.payout_pb2 import GetPayoutEvidenceRequest
     from nodes.presentation.payout_evidence import NO_ORDER_WAITS
     from orchestrator.admin.money.payout_evidence import describe_review
 
-    found = gateway.get_payout_evidence(bank)
+    found = gateway.call(GetPayoutEvidenceRequest(bank=bank), deadlines.slow_call_s)
     if not found.HasField("recovery"):
         return ""
     click.echo("\n".join(describe_review(found.recovery, zone)), err=True)
@@ -60,13 +62,18 @@ def check(*, bank: str | None, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster payout check
     """
+    from interbank.deadlines import deadlines
+    from interbank.v1.payout_pb2 import GetPayoutEvidenceRequest
     from orchestrator.admin.client import connect_gateway
     from orchestrator.admin.money import payout_evidence
     from orchestrator.config.cluster_yaml import load_config
 
     config = load_config(folder.config)
     with connect_gateway(config) as gateway:
-        banks = {name: gateway.get_payout_evidence(name) for name in ([bank] if bank else config.banks)}
+        banks = {
+            name: gateway.call(GetPayoutEvidenceRequest(bank=name), deadlines.slow_call_s)
+            for name in ([bank] if bank else config.banks)
+        }
     if output == "json":
         click.echo(json.dumps({"banks": {name: payout_evidence.to_json(it) for name, it in banks.items()}}))
     else:
@@ -94,6 +101,7 @@ def dismiss(*, entry_ids: tuple[str, ...], reason: str, actor: str, output: str,
     Examples:
       cluster payout dismiss ENTRY --reason "Withdrawn from the member"
     """
+    from interbank.deadlines import deadlines
     from interbank.v1.bank_statement_pb2 import ChosenTransfer, ResolveTransfersRequest
     from orchestrator.admin.client import connect_gateway
     from orchestrator.admin.registry.users import confirm
@@ -102,7 +110,7 @@ def dismiss(*, entry_ids: tuple[str, ...], reason: str, actor: str, output: str,
     chosen = [ChosenTransfer(id=entry_id) for entry_id in dict.fromkeys(entry_ids)]
     request = ResolveTransfersRequest(transfers=chosen, reason=reason, actor=actor)
     with connect_gateway(load_config(folder.config)) as gateway:
-        confirm(lambda: gateway.resolve_transfers(request))
+        confirm(lambda: gateway.call(request, deadlines.slow_call_s))
     print_result(output, f"dismissed: {len(chosen):,}", dismissed=[entry.id for entry in chosen])
 
 
@@ -173,7 +181,7 @@ def resolve_debits(
         reason=reason,
     )
     with connect_gateway(config) as gateway:
-        rows = confirm(lambda: gateway.resolve_debits(request)).payouts
+        rows = confirm(lambda: gateway.call(request, payouts.PAYOUT_TIMEOUT_S)).payouts
     lines = payouts.describe_payouts(rows, config.currency, ZoneInfo(config.time_zone)) if rows else []
     text = "\n".join([*lines, f"entries closed: {len({*entry_ids}):,}"])
     print_result(output, text, payouts=[*map(payouts.payout_to_json, rows)], loss_minor=loss_minor)

@@ -131,7 +131,8 @@ def run_payouts(
             if not yes:
                 ask("Withdraw these amounts?")
         run = payouts.finish(gateway, run, actor, confirmation)
-        if left_out := list(gateway.list_payouts(run_id=run.id, states=[pb.PAYOUT_STATE_LEFT_OUT])):
+        request = pb.ListPayoutsRequest(run_id=run.id, states=[pb.PAYOUT_STATE_LEFT_OUT])
+        if left_out := list(payouts.list_payouts(gateway, request)):
             click.echo("\n".join(payouts.describe_payouts(left_out, run.currency, zone, with_ids=False)), err=True)
         _save(gateway, run, directory, dialect, actor=actor, output=output, zone=zone)
     if left_out:
@@ -140,24 +141,25 @@ def run_payouts(
 
 def _plan(gateway: "AdminClient", query: "PreviewPayoutRunRequest", actor: str, zone: ZoneInfo) -> "PayoutRun":
     """Plan a run, and show its stored payouts, because exactly those will be carried out."""
-    from interbank.v1.payout_pb2 import PlanPayoutRunRequest
+    from interbank.deadlines import deadlines
+    from interbank.v1.payout_pb2 import ListPayoutsRequest, PlanPayoutRunRequest
+    from interbank.v1.reconciliation_pb2 import GetReconciliationRequest
     from nodes.presentation.reconciliation import Report
     from orchestrator.admin.money import payouts
 
-    preview = gateway.preview_payout_run(query)
+    preview = gateway.call(query, deadlines.slow_call_s)
     if left_out := [row for row in preview.payouts if row.left_out]:
         click.echo(
             "\n".join(payouts.describe_payouts(left_out, preview.run.currency, zone, with_ids=False)), err=True
         )
-    run = gateway.plan_payout_run(
-        PlanPayoutRunRequest(
-            bank=query.bank, window=query.window, excluded_accounts=query.excluded_accounts, actor=actor
-        )
+    request = PlanPayoutRunRequest(
+        bank=query.bank, window=query.window, excluded_accounts=query.excluded_accounts, actor=actor
     )
-    planned = list(gateway.list_payouts(run_id=run.id))
+    run = gateway.call(request, deadlines.slow_call_s).run
+    planned = list(payouts.list_payouts(gateway, ListPayoutsRequest(run_id=run.id)))
     lines = payouts.describe_payouts(planned, run.currency, zone, with_ids=False)
     lines.append(f"run {run.id}: {payouts.totals(run)}; unusual: {sum(bool(row.notes) for row in planned):,}")
-    lines.append(Report(gateway.get_reconciliation(run.bank, 0), "").verdict)
+    lines.append(Report(gateway.call(GetReconciliationRequest(bank=run.bank), deadlines.slow_call_s), "").verdict)
     click.echo("\n".join(lines), err=True)
     return run
 
@@ -179,10 +181,12 @@ def _save(
     output: str,
     zone: ZoneInfo,
 ) -> None:
+    from interbank.v1.payout_pb2 import ListPayoutsRequest
     from nodes.common.files import atomic_write
     from orchestrator.admin.money import payouts
 
-    rows, spreadsheet = list(gateway.list_payouts(run_id=run.id)), directory / f"payouts-{run.id}.csv"
+    rows = list(payouts.list_payouts(gateway, ListPayoutsRequest(run_id=run.id)))
+    spreadsheet = directory / f"payouts-{run.id}.csv"
     response = payouts.download(gateway, run.id, actor)
     for line in payouts.describe_downloads(response.earlier_downloads, zone):
         click.echo(f"WARNING: {line}; make sure that the bank does not pay it twice", err=True)
@@ -216,14 +220,15 @@ def abandon(*, run_id: str, actor: str, output: str, folder: ClusterFolder) -> N
     Examples:
       cluster payout abandon RUN
     """
-    from interbank.v1.payout_pb2 import PAYOUT_STATE_OPEN
+    from interbank.v1.payout_pb2 import PAYOUT_STATE_OPEN, AbandonPayoutRunRequest
     from orchestrator.admin.client import connect_gateway
     from orchestrator.admin.money import payouts
     from orchestrator.admin.registry.users import confirm
     from orchestrator.config.cluster_yaml import load_config
 
     with connect_gateway(load_config(folder.config)) as gateway:
-        run = confirm(lambda: gateway.abandon_payout_run(run_id, actor))
+        request = AbandonPayoutRunRequest(run_id=run_id, actor=actor)
+        run = confirm(lambda: gateway.call(request, payouts.PAYOUT_TIMEOUT_S)).run
     lines = [f"run {run.id}: {payouts.totals(run)}"]
     if payouts.count(run, PAYOUT_STATE_OPEN) and not run.downloads:
         lines.append(f"Save the file for the bank with `cluster payout download {run.id} --out DIR`.")
@@ -250,12 +255,13 @@ def download(
     Examples:
       cluster payout download RUN --out payouts
     """
+    from interbank.v1.payout_pb2 import GetPayoutRunRequest
     from orchestrator.admin.client import connect_gateway
     from orchestrator.config.cluster_yaml import load_config
 
     config = load_config(folder.config)
     with connect_gateway(config) as gateway:
-        run = gateway.get_payout_run(run_id)
+        run = gateway.call(GetPayoutRunRequest(run_id=run_id)).run
         _prepare(directory)
         _save(gateway, run, directory, dialect, actor=actor, output=output, zone=ZoneInfo(config.time_zone))
 
@@ -276,7 +282,7 @@ def ls(*, output: str, folder: ClusterFolder) -> None:
 
     config = load_config(folder.config)
     with connect_gateway(config) as gateway:
-        runs = list(gateway.list_payout_runs())
+        runs = list(payouts.list_runs(gateway))
     if output == "json":
         click.echo(json.dumps({"runs": [*map(payouts.run_to_json, runs)]}))
     else:
@@ -298,6 +304,7 @@ def show(*, run_id: str | None, output: str, folder: ClusterFolder) -> None:
       cluster payout show
       cluster payout show RUN -o json
     """
+    from interbank.v1.payout_pb2 import GetPayoutRunRequest, ListPayoutsRequest, PayoutState
     from nodes.core.closed_loop.payouts import UNSETTLED
     from orchestrator.admin.client import connect_gateway
     from orchestrator.admin.money import payouts
@@ -305,8 +312,10 @@ def show(*, run_id: str | None, output: str, folder: ClusterFolder) -> None:
 
     config = load_config(folder.config)
     with connect_gateway(config) as gateway:
-        run = gateway.get_payout_run(run_id) if run_id else None
-        rows = list(gateway.list_payouts(run_id=run_id) if run else gateway.list_payouts(states=UNSETTLED))
+        run = gateway.call(GetPayoutRunRequest(run_id=run_id)).run if run_id else None
+        unsettled = map(PayoutState.ValueType, UNSETTLED)
+        request = ListPayoutsRequest(run_id=run_id) if run_id else ListPayoutsRequest(states=unsettled)
+        rows = list(payouts.list_payouts(gateway, request))
     if output == "json":
         about = {"run": payouts.run_to_json(run)} if run else {}
         click.echo(json.dumps(about | {"payouts": [*map(payouts.payout_to_json, rows)]}))
@@ -389,6 +398,6 @@ def resolve(
         reason=reason,
     )
     with connect_gateway(config) as gateway:
-        rows = confirm(lambda: gateway.resolve_payouts(request)).payouts
+        rows = confirm(lambda: gateway.call(request, payouts.PAYOUT_TIMEOUT_S)).payouts
     table = "\n".join(payouts.describe_payouts(rows, config.currency, ZoneInfo(config.time_zone)))
     print_result(output, table, payouts=[*map(payouts.payout_to_json, rows)])

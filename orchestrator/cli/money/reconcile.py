@@ -98,7 +98,7 @@ def reconcile(
             if refused := correction.unapplied_minor:
                 lines.append(f"The institution must settle with these customers: {', '.join(sorted(refused))}.")
         else:
-            found, lines = client.reconcile(), []
+            found, lines = ops.compare_ledger(client), []
             document = ops.reconciliation_to_json(bank, found, currency)
     lines = [*map(escape_unprintable, lines), *ops.describe_reconciliation(bank, found, currency)]
     click.echo(json.dumps(document) if output == "json" else "\n".join(lines))

@@ -100,10 +100,10 @@ def ls(*, count: int, output: str, folder: ClusterFolder) -> None:
       cluster settlement ls -n 100
     """
     from nodes.presentation.settlement import summary_to_json
-    from orchestrator.admin.money.settlement import describe_windows
+    from orchestrator.admin.money.settlement import describe_windows, list_windows
 
     with _connect(folder) as gateway:
-        windows = list(islice(gateway.list_windows(), count))
+        windows = list(islice(list_windows(gateway), count))
     document = {"windows": [summary_to_json(each) for each in windows]}
     click.echo(json.dumps(document) if output == "json" else "\n".join(describe_windows(windows)))
 
@@ -123,8 +123,11 @@ def show(*, number: int | None, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster settlement show 7 -o json
     """
+    from interbank.deadlines import deadlines
+    from interbank.v1.settlement_pb2 import GetWindowRequest
+
     with _connect(folder) as gateway:
-        report = gateway.get_window_with_balances(number or 0)
+        report = gateway.call(GetWindowRequest(number=number or 0, include_balances=True), deadlines.slow_call_s)
     _print(report.window, output, report.balances)
 
 
@@ -145,6 +148,8 @@ def export(*, number: int, path: Path, dialect: Dialect, output: str, folder: Cl
     Examples:
       cluster settlement export 7 january.csv --dialect de
     """
+    from interbank.feed import STATEMENT_TIMEOUT_S
+    from interbank.v1.settlement_pb2 import GetWindowRequest, ListWindowAccountsRequest
     from nodes.common.files import atomic_write
     from nodes.presentation.settlement import ACCOUNT_COLUMNS, accounts_to_rows
 
@@ -153,12 +158,12 @@ def export(*, number: int, path: Path, dialect: Dialect, output: str, folder: Cl
 
     def encode(gateway: "AdminClient") -> Iterator[bytes]:
         writer = CsvWriter(ACCOUNT_COLUMNS, dialect, with_bom=True)
-        for page in gateway.list_window_accounts(number):
+        for page in gateway.pages(ListWindowAccountsRequest(number=number), STATEMENT_TIMEOUT_S):
             yield "".join(writer.encode(accounts_to_rows(number, page))).encode()
         yield writer.finish().encode()
 
     with _connect(folder) as gateway:
-        if not gateway.get_window(number).HasField("closed_at"):
+        if not gateway.call(GetWindowRequest(number=number)).window.HasField("closed_at"):
             click.echo(f"Window {number} is still open, so its figures can change.", err=True)
         atomic_write(path, encode(gateway))
     print_result(output, f"Wrote the accounts of window {number} to {path}.", window=number, path=str(path))
@@ -187,9 +192,10 @@ def close(*, number: int | None, actor: str, output: str, folder: ClusterFolder)
 
     from interbank import ClientError, Unavailable, retry
     from interbank.deadlines import deadlines
+    from interbank.v1.settlement_pb2 import CloseWindowRequest, GetWindowRequest
 
     with _connect(folder) as gateway:
-        number = number or _confirm_closing(gateway.get_window())
+        number = number or _confirm_closing(gateway.call(GetWindowRequest()).window)
         # A gateway that has started without one of its banks closes no window until its grace period has ended.
         retrying = Retrying(
             retry=retry_if_exception_type(Unavailable),
@@ -198,14 +204,15 @@ def close(*, number: int | None, actor: str, output: str, folder: ClusterFolder)
             reraise=True,
         )
         try:
-            response = retrying(gateway.close_window, number, actor)
+            response = retrying(gateway.call, CloseWindowRequest(number=number, actor=actor))
         except (ClientError, KeyboardInterrupt) as error:
             if not isinstance(error, ClientError) or retry.is_transient(error):
                 repeat = f"`cluster settlement close {number}`, which cannot close the next window"
                 click.echo(f"The gateway has not confirmed the closing. Repeat the command as {repeat}.", err=True)
             raise
         try:
-            balances = list(gateway.get_window_with_balances(number).balances)
+            query = GetWindowRequest(number=number, include_balances=True)
+            balances = list(gateway.call(query, deadlines.slow_call_s).balances)
         except ClientError as error:  # Failing would invite a repeat, which would close the next window.
             balances = []
             click.echo(f"The balances are missing ({error}). Run `cluster settlement show {number}`.", err=True)
@@ -240,10 +247,14 @@ def settle(*, number: int, reference: str, actor: str, output: str, folder: Clus
     Examples:
       cluster settlement settle 7 --reference "RTGS 2026-12-18/4711"
     """
+    from interbank.deadlines import deadlines
+    from interbank.v1.settlement_pb2 import SettleWindowRequest
     from nodes.presentation.settlement import describe_debt
 
     with _connect(folder) as gateway:
-        response = gateway.settle_window(number, reference, actor)
+        response = gateway.call(
+            SettleWindowRequest(number=number, reference=reference, actor=actor), deadlines.slow_call_s
+        )
     if response.remaining:
         remaining = "".join(f"\n  {describe_debt(each)}: {each.error}" for each in response.remaining)
         _print(response.window, output, replayed=False)

@@ -26,6 +26,7 @@ from typing import Any
 
 import psutil
 
+from interbank.v1.operator_pb2 import GetStatusRequest
 from nodes.common.errors import CommandError
 from nodes.common.platform import IS_LINUX, fsync, written_bytes
 from nodes.core.process_names import GATEWAY, LEDGER, POSTGRES, WEB
@@ -355,7 +356,7 @@ class _CostMeter:
         ]
 
     def count_fsyncs(self) -> Counter[str]:
-        return Counter({name: client.status().commits for name, client in self._clients.items()})
+        return Counter({name: client.call(GetStatusRequest()).commits for name, client in self._clients.items()})
 
     def read_costs(self, generator_pid: int) -> list[ProcessCost]:
         """Return what each process has used since its start, without fsyncs. Raises `CommandError`."""

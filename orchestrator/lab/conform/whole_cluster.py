@@ -12,11 +12,11 @@ from functools import partial
 from interbank import Client, ClientError, PaymentResult, TransactionResult, new_payment_id
 from interbank.connector import CLEARING, OWN_ACCOUNTS, Account, Posting
 from interbank.http_connector import HttpConnector
-from interbank.v1.bank_pb2 import ReconcileResponse
 from interbank.v1.operator_pb2 import BankStatus
 from nodes.common.waiting import TIMEOUT_S, Deadline, poll
 from nodes.core.process_names import GATEWAY
-from orchestrator.admin.client import connect_bank
+from orchestrator.admin.client import AdminClient, connect_bank
+from orchestrator.admin.money.reconcile import compare_ledger
 from orchestrator.lab.conform.concurrent import repeating
 from orchestrator.lab.conform.probe import Failure, Probe, case
 from orchestrator.lab.harness.cluster import ClusterSpec, TempCluster
@@ -109,15 +109,15 @@ def _pay_and_reconcile(probe: Probe, running: TempCluster) -> None:
     probe.may_be_down = True
     probe.check_balances(_SENT)
     with connect_bank(running.config, _OWN) as bank:
-        found = poll(partial(_reconcile, bank.reconcile), lambda found: found is not None)
+        found = poll(partial(_reconcile, bank), lambda found: found is not None)
     if found != []:
         raise Failure("the reconciliation failed", _SENT, found or ["the node cannot read the ledger"])
     probe.errors.clear()
 
 
-def _reconcile(call: Callable[[], ReconcileResponse]) -> list[str] | None:
+def _reconcile(bank: AdminClient) -> list[str] | None:
     with suppress(ClientError):
-        result = call()
+        result = compare_ledger(bank)
         differences = [f"{each.account} lacks {each.missing_minor}" for each in result.differences]
         return [*filter(None, [result.stopped]), *differences, *result.findings]
     return None

@@ -18,6 +18,9 @@ from typing import NamedTuple
 from uuid import UUID
 
 from interbank import Balance, ClientError
+from interbank.deadlines import deadlines
+from interbank.v1.account_pb2 import ListAccountsRequest
+from interbank.v1.operator_pb2 import CreateSnapshotRequest
 from nodes.audit.checks import AuditReport, audit
 from nodes.common.errors import CommandError
 from nodes.common.location import Location
@@ -31,6 +34,7 @@ from nodes.core.settlement import Positions
 from nodes.telemetry.archives import read_log
 from nodes.wire.codec import positions_from_proto
 from orchestrator.admin.client import connect_gateway
+from orchestrator.admin.money.accounts import list_accounts
 from orchestrator.admin.money.audit import make_receipt, read_stopped
 from orchestrator.lab.harness import kinds
 from orchestrator.lab.harness.checkout_model import CheckoutModel
@@ -354,7 +358,11 @@ def check_balances(cluster: ClusterHandle, history: History) -> Verdict:
 
     def compare() -> list[str]:
         try:
-            found = [each for user in kinds.OPENING_MINOR for each in gateway.list_accounts(user=user).accounts]
+            found = [
+                each
+                for user in kinds.OPENING_MINOR
+                for each in list_accounts(gateway, ListAccountsRequest(user=user)).accounts
+            ]
         except ClientError as error:
             return [f"the accounts cannot be listed: {error}"]
         missing = [f"only {len(found)} of {count} accounts are listed"] * (len(found) < count)
@@ -382,7 +390,7 @@ def snapshot_positions(cluster: ClusterHandle) -> Positions:
 
     def take_snapshot() -> Positions:
         with suppress(ClientError):
-            return positions_from_proto(gateway.take_snapshot().banks)
+            return positions_from_proto(gateway.call(CreateSnapshotRequest(), deadlines.slow_call_s).banks)
         return {}
 
     with connect_gateway(cluster.config) as gateway:

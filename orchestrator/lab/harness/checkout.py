@@ -19,8 +19,10 @@ from typing import Any, TypeVar
 
 from interbank import Client, MandateTerms, PaymentRequestView, PaymentView, Unavailable, new_payment_id
 from interbank.v1 import payment_pb2
+from interbank.v1.operator_pb2 import SearchPaymentsRequest
 from nodes.presentation.mandates import PERIODS
 from orchestrator.admin.client import connect_gateway
+from orchestrator.admin.money.payments import search_payments
 from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.lab.harness.workload import CURRENCY, CheckoutCall, History, Worker
 
@@ -116,9 +118,11 @@ class CheckoutWorker(Worker):
         self.retry(self._require_terminations)
 
     def _require_terminations(self) -> None:
-        conditions = {"kind": payment_pb2.TRANSACTION_KIND_TERMINATION, "outcome": payment_pb2.OUTCOME_COMMITTED}
+        request = SearchPaymentsRequest(
+            kind=payment_pb2.TRANSACTION_KIND_TERMINATION, outcome=payment_pb2.OUTCOME_COMMITTED
+        )
         with connect_gateway(self._cluster.config) as gateway:
-            self._unterminated -= {each.payment.mandate_id for each in gateway.search_payments(**conditions)}
+            self._unterminated -= {each.payment.mandate_id for each in search_payments(gateway, request)}
         if self._unterminated:
             raise Unavailable(f"{len(self._unterminated)} revocations have not reached their banks")
 

@@ -26,7 +26,7 @@ from interbank.deadlines import scale_deadlines
 from interbank.names import PeerKind
 from interbank.retry import is_transient
 from interbank.tls import Tls, TlsFiles, load_tls
-from interbank.v1.operator_pb2 import GetStatusResponse
+from interbank.v1.operator_pb2 import GetStatusRequest, GetStatusResponse
 from nodes.common.errors import CommandError
 from nodes.common.waiting import TIMEOUT_S, Deadline, communicate, poll
 from nodes.control.client import (
@@ -166,7 +166,7 @@ class ClusterHandle:
         name = self.leader(node) if self.config.nodes[node].replicas else node
         [member] = (member for member in self.config.members if member.name == name)
         with connect_member(self.config, member) as client:
-            return client.status()
+            return client.call(GetStatusRequest())
 
     def control(self, action: str, node: str, **options: object) -> None:
         """Ask the supervisor to ``kill``, ``restart``, ``pause`` or ``resume`` a process or a node's leader."""

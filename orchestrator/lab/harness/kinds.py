@@ -19,6 +19,7 @@ from typing import Any
 from uuid import UUID
 
 from interbank import Balance, Client, PaymentResult, PaymentView, Unavailable, new_payment_id
+from interbank.deadlines import deadlines
 from interbank.names import transaction_id_from_key
 from interbank.v1 import account_pb2, settlement_pb2
 from interbank.v1.payment_pb2 import TransactionKind
@@ -138,9 +139,10 @@ class OperatorWorker(_KindWorker):
                 if (each.kind, each.outcome) == ("authorization", COMMITTED):
                     order = each.follow_on("void", BY_OPERATOR, 0)
                     void = account_pb2.VoidAuthorizationRequest(original_id=each.payment_id)
-                    self._order_as_operator(order, gateway.void_authorization, void)
+                    self._order_as_operator(order, gateway, void)
             number = len(self.history.windows) + 1
-            self.history.windows.append(self.retry(partial(gateway.close_window, number, self.name)).window)
+            close = settlement_pb2.CloseWindowRequest(number=number, actor=self.name)
+            self.history.windows.append(self.retry(lambda: gateway.call(close)).window)
             self.retry(partial(self._settle_window, gateway, number))
         self._closed.wait(10 * _PAUSE_S)
 
@@ -154,14 +156,15 @@ class OperatorWorker(_KindWorker):
             currency=CURRENCY,
         )
         order = Transaction(kind, new_payment_id(), BY_OPERATOR, *accounts, amount_minor)
-        self._order_as_operator(order, gateway.change_account, request)
+        self._order_as_operator(order, gateway, request)
 
-    def _order_as_operator(self, order: Transaction, method: Callable[[Any], Any], request: Any) -> None:
+    def _order_as_operator(self, order: Transaction, gateway: AdminClient, request: Any) -> None:
         request.payment_id, request.actor, request.memo = order.payment_id, self.name, "chaos"
-        self._order(order, lambda: PaymentView.from_proto(method(request).payment))
+        self._order(order, lambda: PaymentView.from_proto(gateway.call(request).payment))
 
     def _settle_window(self, gateway: AdminClient, number: int) -> None:
-        if remaining := gateway.settle_window(number, "chaos", self.name).remaining:
+        request = settlement_pb2.SettleWindowRequest(number=number, reference="chaos", actor=self.name)
+        if remaining := gateway.call(request, deadlines.slow_call_s).remaining:
             raise Unavailable(remaining[0].error)
 
 

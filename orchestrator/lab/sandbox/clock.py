@@ -13,6 +13,8 @@ from fastapi import APIRouter
 from pydantic import Field
 
 from interbank.v1 import checkout_pb2, payment_pb2
+from interbank.v1.operator_pb2 import SearchPaymentsRequest
+from interbank.v1.settlement_pb2 import GetWindowRequest
 from nodes.common.clock import ADVANCE_FILE_NAME, OFFSET_CACHED_US
 from nodes.common.files import atomic_write
 from nodes.core.follow_ons import AUTHORIZATION_MAX_S
@@ -21,6 +23,7 @@ from nodes.core.process_names import GATEWAY
 from nodes.http_api.schemas import JsonRoute, Resource, StrictModel, Time
 from nodes.http_server.problems import Problem, invalid_request
 from orchestrator.admin.client import AdminClient, connect_gateway
+from orchestrator.admin.money.payments import search_payments
 from orchestrator.lab.sandbox.state import CurrentSandbox, Sandbox
 
 router = APIRouter(prefix="/v1/test", route_class=JsonRoute)
@@ -90,7 +93,8 @@ def _wait_for_gateway(sandbox: Sandbox, before: datetime, after: datetime) -> No
     cluster, closing_us = sandbox.cluster, _next_closing_us(sandbox, before)
 
     def find_overdue(gateway: AdminClient) -> str:
-        if gateway.get_window().opened_at.ToMicroseconds() < closing_us <= after.timestamp() * 1e6:
+        window = gateway.call(GetWindowRequest()).window
+        if window.opened_at.ToMicroseconds() < closing_us <= after.timestamp() * 1e6:
             return "the settlement window"
         return _find_unexpired(gateway, before - _LIFETIME_MAX, after)
 
@@ -112,12 +116,12 @@ def _next_closing_us(sandbox: Sandbox, now: datetime) -> int:
 
 def _find_unexpired(gateway: AdminClient, created_from: datetime, now: datetime) -> str:
     """Return the ID of an authorization or a payment request that is open after its deadline, if there is one."""
-    search = partial(gateway.search_payments, decided_from_us=int(created_from.timestamp() * 1e6), page_size=500)
-    for found in search(kind=payment_pb2.TRANSACTION_KIND_AUTHORIZATION):
+    request = partial(SearchPaymentsRequest, decided_from_us=int(created_from.timestamp() * 1e6), page_size=500)
+    for found in search_payments(gateway, request(kind=payment_pb2.TRANSACTION_KIND_AUTHORIZATION)):
         is_open = found.payment.authorization_state == payment_pb2.AUTHORIZATION_STATE_AUTHORIZED
         if is_open and found.payment.expires_at.ToDatetime(UTC) <= now:
             return found.payment.transaction_id
-    for found in search(kind=payment_pb2.TRANSACTION_KIND_REQUEST):
+    for found in search_payments(gateway, request(kind=payment_pb2.TRANSACTION_KIND_REQUEST)):
         is_open = found.payment_request.status == checkout_pb2.PAYMENT_REQUEST_STATUS_OPEN
         if is_open and found.payment_request.expires_at.ToDatetime(UTC) <= now:
             return found.payment.transaction_id

@@ -26,10 +26,12 @@ from pydantic import Field
 
 from interbank import Client
 from interbank.api_keys import SCOPES
+from interbank.deadlines import deadlines
 from interbank.money import AMOUNT_MAX
 from interbank.names import split_account
 from interbank.v1 import access_pb2, account_pb2, admin_pb2
 from interbank.v1 import payment_pb2 as pb
+from interbank.v1.operator_pb2 import GetStatusRequest
 from nodes.core.mandates import format_mandate_id
 from nodes.core.models import PAYMENT_ID_BYTES
 from nodes.core.process_names import GATEWAY
@@ -39,6 +41,7 @@ from nodes.http_api.schemas import JsonRoute, Page, Resource, StrictModel, Trans
 from nodes.http_server.problems import Problem, invalid_request
 from nodes.security.passwords import hash_password
 from orchestrator.admin.client import AdminClient, connect_bank, connect_gateway
+from orchestrator.admin.money.accounts import list_accounts
 from orchestrator.config.users import read_users
 from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.lab.sandbox.faults import run_with_fault
@@ -196,7 +199,7 @@ class Customers:
             if (room_minor := await self._read_room(bank)) is not None and int(wanted.balance_minor) > room_minor:
                 detail = f"the ceiling of {bank} leaves room for {room_minor} minor units: lower `balance_minor`"
                 raise Problem(422, "failed_precondition", detail)
-            await self._operate(lambda gateway: gateway.add_user(request))
+            await self._operate(lambda gateway: gateway.call(request))
             customer.api_key = await asyncio.to_thread(
                 create_api_key, self._sandbox.cluster, user, customer.password, AMOUNT_MAX - 1
             )
@@ -212,7 +215,7 @@ class Customers:
             if reason == "user_limit_exceeded":
                 limits = admin_pb2.UserLimits(per_payment_minor=0)
                 request = admin_pb2.ChangeUserRequest(name=customer.user, limits=limits, actor=_ACTOR, reason=_WHY)
-                await self._operate(lambda gateway: gateway.change_user(request))
+                await self._operate(lambda gateway: gateway.call(request, deadlines.slow_call_s))
             elif reason == "account_frozen":
                 await self._change_account(customer, pb.TRANSACTION_KIND_FREEZE)
             else:
@@ -249,7 +252,8 @@ class Customers:
 
     async def find_account(self, user: str) -> str:
         """Return the first account of any user."""
-        if not (accounts := await self._operate(lambda gateway: gateway.list_accounts(user=user).accounts)):
+        query = account_pb2.ListAccountsRequest(user=user)
+        if not (accounts := await self._operate(lambda gateway: list_accounts(gateway, query).accounts)):
             raise Problem(422, "failed_precondition", f"only {user} may pay this request, and has no account")
         return accounts[0].account
 
@@ -294,16 +298,15 @@ class Customers:
 
         def read() -> int:
             with connect_bank(self._sandbox.config, bank) as node:
-                return self._sandbox.cluster.retry(node.status).bank.ceiling_room_minor
+                return self._sandbox.cluster.retry(lambda: node.call(GetStatusRequest())).bank.ceiling_room_minor
 
         return None if self._sandbox.config.banks[bank].ceiling is None else await asyncio.to_thread(read)
 
     async def _read_balance(self, customer: Customer) -> pb.Balance:
         """Wait for the account, which the gateway opens in the background, and return its balance."""
         poll, bank = self._sandbox.cluster.poll, customer.account.partition("@")[2]
-        accounts = await self._operate(
-            lambda gateway: poll(lambda: gateway.list_accounts(user=customer.user, bank=bank).accounts)
-        )
+        query = account_pb2.ListAccountsRequest(user=customer.user, bank=bank)
+        accounts = await self._operate(lambda gateway: poll(lambda: list_accounts(gateway, query).accounts))
         if not accounts:
             raise Problem(503, "unavailable", f"{bank} does not respond: run `cluster status` to find the cause")
         return accounts[0]
@@ -320,7 +323,7 @@ class Customers:
             actor=_ACTOR,
             memo=_WHY,
         )
-        change = (await self._operate(lambda gateway: gateway.change_account(request))).payment
+        change = (await self._operate(lambda gateway: gateway.call(request))).payment
         if change.outcome != pb.OUTCOME_COMMITTED:
             reason = pb.DeclineReason.Name(change.reason).removeprefix("DECLINE_REASON_").lower()
             raise Problem(422, "failed_precondition", f"the change to {customer.account} was declined: {reason}")

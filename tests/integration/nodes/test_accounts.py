@@ -15,6 +15,7 @@ from interbank.v1 import account_pb2, payment_pb2
 from nodes.core.ledger import AccountStatus
 from nodes.core.models import Kind, Reason
 from orchestrator.admin.client import AdminClient
+from orchestrator.admin.money.accounts import list_accounts
 from tests.support.failpoints import held_at
 from tests.support.running_nodes import BANKS, RunningNodes
 from tests.support.timing import wait_until
@@ -44,17 +45,17 @@ def order(kind, account, amount_minor=0, **fields):
 
 
 def change(admin, *fields):
-    return Reason(admin.change_account(order(*fields)).payment.reason)
+    return Reason(admin.call(order(*fields)).payment.reason)
 
 
 def void(admin, original_id):
     fields = {"payment_id": str(uuid4()), "original_id": original_id, "actor": "dave", "memo": "why"}
-    return Reason(admin.void_authorization(account_pb2.VoidAuthorizationRequest(**fields)).payment.reason)
+    return Reason(admin.call(account_pb2.VoidAuthorizationRequest(**fields)).payment.reason)
 
 
 def balance(admin, account):
     user, bank = account.split("@")
-    [found] = admin.list_accounts(user=user, bank=bank).accounts
+    [found] = list_accounts(admin, account_pb2.ListAccountsRequest(user=user, bank=bank)).accounts
     return found
 
 
@@ -90,7 +91,8 @@ def test_a_frozen_account_moves_no_money_but_its_authorizations_end(nodes, admin
         assert not call(bob, "Void", original_id=by_payee, original_payer="charlie").reason
         assert [void(admin, by_operator) for _ in range(2)] == [Reason.NONE, Reason.ALREADY_VOIDED]
         wait_until(lambda: balance(admin, account).reserved_minor == 0, "the expiry")
-        assert [each.account for each in admin.list_accounts(status=AccountStatus.FROZEN).accounts] == [account]
+        listed = list_accounts(admin, account_pb2.ListAccountsRequest(status=AccountStatus.FROZEN))
+        assert [each.account for each in listed.accounts] == [account]
         assert [each.memo for each in charlie.history().payments if each.kind == Kind.FREEZE] == [""]
         assert change(admin, Kind.UNFREEZE, account) is Reason.NONE
         paid = charlie.pay("bob@ICICI", 1, payer=account)
@@ -108,9 +110,11 @@ def test_an_account_closes_only_when_empty_and_stays_closed_after_a_restart(node
         assert change(admin, Kind.WITHDRAWAL, account, 100) is Reason.NONE
         assert change(admin, Kind.CLOSE, account) is Reason.NONE
         nodes.kill("SBI")
-        assert admin.list_accounts().unavailable_banks == ["SBI"]
+        assert list_accounts(admin, account_pb2.ListAccountsRequest()).unavailable_banks == ["SBI"]
         nodes.start("SBI")
-        wait_until(lambda: not admin.list_accounts(bank="SBI").unavailable_banks, "SBI")
+        wait_until(
+            lambda: not list_accounts(admin, account_pb2.ListAccountsRequest(bank="SBI")).unavailable_banks, "SBI"
+        )
         assert (balance(admin, account).status, balance(admin, account).posted_minor) == (AccountStatus.CLOSED, 0)
         assert alice.pay(account, 1).reason == Reason.PAYEE_CANNOT_RECEIVE
         assert change(admin, Kind.UNFREEZE, account) is Reason.ACCOUNT_CLOSED
@@ -133,15 +137,17 @@ def test_closing_while_payments_arrive_leaves_no_money_in_a_closed_account(nodes
 def test_the_pages_list_every_customer_once_in_order(admin, page_size):
     users = BANKS | {"HDFC": [*BANKS["HDFC"], *EMPTY]}
     expected = [f"{user}@{bank}" for bank in sorted(users) for user in sorted(users[bank])]
-    assert [each.account for each in admin.list_accounts(page_size=page_size).accounts] == expected
-    assert len(admin.list_accounts(bank="icici", page_size=1).accounts) == len(BANKS["ICICI"])
+    listed = list_accounts(admin, account_pb2.ListAccountsRequest(page_size=page_size))
+    assert [each.account for each in listed.accounts] == expected
+    listed = list_accounts(admin, account_pb2.ListAccountsRequest(bank="icici", page_size=1))
+    assert len(listed.accounts) == len(BANKS["ICICI"])
 
 
 def test_deposits_that_are_repeated_through_a_killed_gateway_count_once(nodes, admin):
     requests = [order(Kind.DEPOSIT, "u1@HDFC", 2**number) for number in range(16)]
 
     def deposit(request):
-        return Retrying(**retry.policy(60))(admin.change_account, request).payment.reason
+        return Retrying(**retry.policy(60))(admin.call, request).payment.reason
 
     assert not any(map(deposit, requests[:8]))
     with ThreadPoolExecutor(len(requests)) as threads:

@@ -5,6 +5,8 @@ import signal
 import pytest
 
 from interbank import Unavailable
+from interbank.deadlines import deadlines
+from interbank.v1.operator_pb2 import ReadmitBankRequest
 from nodes.common.process import EXIT_TEMPFAIL
 from tests.support.failpoints import held_at
 from tests.support.running_nodes import DEADLINE_S, RunningNodes
@@ -52,6 +54,6 @@ def test_a_rebuild_can_be_interrupted_and_outlasts_a_restart_of_the_gateway(tmp_
 
 def try_to_readmit(admin):
     try:
-        return admin.readmit_bank("HDFC", "eve", "lost disk")
+        return admin.call(ReadmitBankRequest(bank="HDFC", actor="eve", reason="lost disk"), deadlines.slow_call_s)
     except Unavailable:
         return None

@@ -5,7 +5,9 @@ import asyncio
 import pytest
 
 from interbank import ClientError, Unavailable
+from interbank.deadlines import deadlines
 from interbank.v1 import payment_pb2 as pb
+from interbank.v1.operator_pb2 import ReadmitBankRequest
 from nodes.bank.roll_forward import roll_forward
 from nodes.bank_history.reader import BankHistory
 from nodes.storage import database_at
@@ -36,7 +38,7 @@ def start_refused(nodes, name):
 
 def readmit(nodes):
     with nodes.admin() as admin:
-        return admin.readmit_bank("SBI", "eve", "lost disk")
+        return admin.call(ReadmitBankRequest(bank="SBI", actor="eve", reason="lost disk"), deadlines.slow_call_s)
 
 
 def pay(nodes, payee):

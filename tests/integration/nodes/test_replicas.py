@@ -14,6 +14,7 @@ from google.rpc.code_pb2 import Code
 from google.rpc.status_pb2 import Status
 
 from interbank import Client, InvalidArgument
+from interbank.deadlines import deadlines
 from interbank.names import PeerKind
 from interbank.tls import load_tls
 from interbank.v1 import (
@@ -31,6 +32,8 @@ from interbank.v1 import (
     webhook_pb2_grpc,
 )
 from interbank.v1 import payment_pb2 as pb
+from interbank.v1.operator_pb2 import CreateSnapshotRequest
+from interbank.v1.settlement_pb2 import CloseWindowRequest, GetWindowRequest, SettleWindowRequest
 from nodes.audit.remote import download_ledger
 from nodes.core.limits import UserLimits
 from nodes.core.users.registry import Bank
@@ -456,18 +459,23 @@ def test_a_window_is_closed_once_and_settled_once_across_a_failover(nodes):
     with nodes.client(at=follower) as alice, nodes.admin(follower) as admin, ThreadPoolExecutor(1) as pool:
         for payee in ("bob@HDFC", "charlie@SBI"):
             assert pay_until_decided(alice, alice.request(payee, 1000)) == pb.OUTCOME_COMMITTED
-        window, committed = admin.close_window(1, "priya").window, nodes.status(leader).gateway.committed
+        window = admin.call(CloseWindowRequest(number=1, actor="priya")).window
+        committed = nodes.status(leader).gateway.committed
+        settle = SettleWindowRequest(number=1, reference="RTGS 1", actor="priya")
         nodes.kill("SBI", signal.SIGSTOP)
-        settling = pool.submit(admin.settle_window, 1, "RTGS 1", "priya")
+        settling = pool.submit(admin.call, settle, deadlines.slow_call_s)
         wait_until(lambda: nodes.status(leader).gateway.committed > committed, "the debt that does not need SBI")
         nodes.kill(leader)
         nodes.kill("SBI", signal.SIGCONT)
         settling.result()  # The follower repeats the call once it leads.
-        wait_until(lambda: not admin.settle_window(1, "RTGS 1", "priya").remaining, "all debts cancelled")
-        again = admin.close_window(1, "priya")
+        wait_until(lambda: not admin.call(settle, deadlines.slow_call_s).remaining, "all debts cancelled")
+        again = admin.call(CloseWindowRequest(number=1, actor="priya"))
         assert (again.replayed, again.window.reference, again.window.debts) == (True, "RTGS 1", window.debts)
-        assert admin.get_window().number == 2
-        assert not any(any(bank.totals[0].due_to_minor.values()) for bank in admin.take_snapshot().banks)
+        assert admin.call(GetWindowRequest()).window.number == 2
+        assert not any(
+            any(bank.totals[0].due_to_minor.values())
+            for bank in admin.call(CreateSnapshotRequest(), deadlines.slow_call_s).banks
+        )
 
 
 def test_a_feed_and_a_statement_pass_through_a_follower_and_the_feed_through_a_failover(nodes):

@@ -10,9 +10,12 @@ from uuid import uuid4
 import pytest
 
 from interbank import ClientError, Unavailable
+from interbank.deadlines import deadlines
 from interbank.v1 import payment_pb2
 from interbank.v1 import settlement_pb2 as pb
+from interbank.v1.operator_pb2 import CreateSnapshotRequest, GetStatusRequest
 from nodes.core.users.registry import Bank
+from orchestrator.admin.money.settlement import list_windows
 from tests.support.load import ROUTES, Load
 from tests.support.logs import read_lines
 from tests.support.running_nodes import BANKS, DEADLINE_S, RunningNodes
@@ -48,11 +51,15 @@ def wait_for_banks(nodes, count):
 
 
 def close(admin):
-    return admin.close_window(admin.get_window().number, "priya").window
+    return admin.call(
+        pb.CloseWindowRequest(number=admin.call(pb.GetWindowRequest()).window.number, actor="priya")
+    ).window
 
 
 def settle(admin, number):
-    return admin.settle_window(number, f"RTGS {number}", "priya")
+    return admin.call(
+        pb.SettleWindowRequest(number=number, reference=f"RTGS {number}", actor="priya"), deadlines.slow_call_s
+    )
 
 
 def debts(messages):
@@ -61,7 +68,7 @@ def debts(messages):
 
 def clearing(admin):
     """Return the debts in the banks' clearing accounts, on which debtor and creditor must agree."""
-    banks = admin.take_snapshot().banks
+    banks = admin.call(CreateSnapshotRequest(), deadlines.slow_call_s).banks
     due = {(each.bank, to): minor for each in banks for to, minor in each.totals[0].due_to_minor.items() if minor}
     assert due == {(other, one): -minor for (one, other), minor in due.items()}
     return {pair: minor for pair, minor in due.items() if minor > 0}
@@ -86,10 +93,17 @@ def audited(nodes, number):
 @pytest.mark.ci
 def test_closing_balances_match_the_ledgers_and_survive_later_payments_and_settlements(nodes, admin):
     def closing(number):
-        return {row.bank: int(row.closing_minor) for row in admin.get_window_with_balances(number).balances}
+        return {
+            row.bank: int(row.closing_minor)
+            for row in admin.call(
+                pb.GetWindowRequest(number=number, include_balances=True), deadlines.slow_call_s
+            ).balances
+        }
 
     def in_ledgers():
-        totals = {bank.bank: bank.totals[0] for bank in admin.take_snapshot().banks}
+        totals = {
+            bank.bank: bank.totals[0] for bank in admin.call(CreateSnapshotRequest(), deadlines.slow_call_s).banks
+        }
         return {bank: total.paid_in_minor - sum(total.due_to_minor.values()) for bank, total in totals.items()}
 
     owe(nodes)
@@ -153,33 +167,42 @@ def test_settling_takes_exactly_the_windows_amounts_off_the_clearing_accounts_an
     assert clearing(admin) == OWED | {("ICICI", "HDFC"): 650}
     settle(admin, window.number)
     assert clearing(admin) == {("HDFC", "ICICI"): 50}
-    used = {bank.name: bank.used_minor for bank in admin.status().gateway.net_debit_caps}
+    used = {bank.name: bank.used_minor for bank in admin.call(GetStatusRequest()).gateway.net_debit_caps}
     assert used == {"HDFC": 50, "ICICI": -50, "SBI": 0}
 
 
 @pytest.mark.ci
 def test_closing_and_settling_repeatedly_and_concurrently_happen_once(nodes, admin):
     owe(nodes)
-    number = admin.get_window().number
+    number = admin.call(pb.GetWindowRequest()).window.number
     with ThreadPoolExecutor(8) as pool:
-        closed = list(pool.map(lambda _: admin.close_window(number, "priya"), range(8)))
+        closed = list(
+            pool.map(lambda _: admin.call(pb.CloseWindowRequest(number=number, actor="priya")), range(8))
+        )
         settled = list(pool.map(lambda _: settle(admin, number), range(8)))
-    settled.append(admin.settle_window(number, "another reference", "ravi"))
+    settled.append(
+        admin.call(
+            pb.SettleWindowRequest(number=number, reference="another reference", actor="ravi"),
+            deadlines.slow_call_s,
+        )
+    )
     for responses in (closed, settled):
         assert [each.replayed for each in responses].count(False) == 1
         assert all(each.window == responses[0].window for each in responses)
-    assert (clearing(admin), admin.get_window().number) == ({}, number + 1)
+    assert (clearing(admin), admin.call(pb.GetWindowRequest()).window.number) == ({}, number + 1)
     assert audited(nodes, number) == [("close_window", "priya"), ("settle_window", "priya")]
 
 
 @pytest.mark.ci
 def test_a_gateway_killed_while_it_settles_continues_and_doubles_nothing(nodes, admin):
     owe(nodes)
-    window, committed = close(admin), admin.status().gateway.committed
+    window, committed = close(admin), admin.call(GetStatusRequest()).gateway.committed
     nodes.kill("SBI", signal.SIGSTOP)
     with ThreadPoolExecutor(1) as pool:
         interrupted = pool.submit(settle, admin, window.number)
-        wait_until(lambda: admin.status().gateway.committed > committed, "the debt that does not need SBI")
+        wait_until(
+            lambda: admin.call(GetStatusRequest()).gateway.committed > committed, "the debt that does not need SBI"
+        )
         nodes.kill("gateway")
         assert isinstance(interrupted.exception(), ClientError)
     nodes.kill("SBI", signal.SIGCONT)
@@ -187,7 +210,7 @@ def test_a_gateway_killed_while_it_settles_continues_and_doubles_nothing(nodes, 
     wait_for_banks(nodes, len(BANKS))
     with nodes.admin() as again:
         window.settled_debts.add(debtor="ICICI", creditor="HDFC", amount_minor="700", currency="INR")
-        assert again.get_window(window.number) == window
+        assert again.call(pb.GetWindowRequest(number=window.number)).window == window
         assert clearing(again) == {pair: minor for pair, minor in OWED.items() if "SBI" in pair}
         assert settle(again, window.number).window.state == pb.WINDOW_STATE_SETTLED
         assert clearing(again) == {}
@@ -201,11 +224,11 @@ def test_without_a_bank_the_others_are_checked_and_settle_every_window_even_afte
     nodes.start("gateway")
     wait_for_banks(nodes, len(BANKS) - 1)
     with nodes.admin() as again:
-        first = again.get_window().number
+        first = again.call(pb.GetWindowRequest()).window.number
 
         def has_closed():
             with suppress(Unavailable):
-                return again.close_window(first, "priya")
+                return again.call(pb.CloseWindowRequest(number=first, actor="priya"))
 
         wait_until(has_closed, "the end of the grace period")
         owe(nodes, {("HDFC", "ICICI"): 50})
@@ -213,12 +236,14 @@ def test_without_a_bank_the_others_are_checked_and_settle_every_window_even_afte
         assert debts(settle(again, second).remaining) == {("HDFC", "ICICI"): 50}, "each pair settles in order"
         response = settle(again, first)
         assert settle(again, second).window.state == pb.WINDOW_STATE_SETTLED
-        wait_until(lambda: again.status().gateway.unchecked_banks == ["SBI"], "a partial check")
-        status = again.status().gateway
+        wait_until(lambda: again.call(GetStatusRequest()).gateway.unchecked_banks == ["SBI"], "a partial check")
+        status = again.call(GetStatusRequest()).gateway
         assert not status.balance_check_failed
         assert {cap.name: cap.used_minor for cap in status.net_debit_caps} == {"HDFC": 0, "ICICI": 3, "SBI": 17}
         nodes.start("SBI")
-        wait_until(lambda: again.status().gateway.balance_check.startswith("OK"), "a complete check")
+        wait_until(
+            lambda: again.call(GetStatusRequest()).gateway.balance_check.startswith("OK"), "a complete check"
+        )
     assert debts(response.window.settled_debts) == {("ICICI", "HDFC"): 700}
     assert response.window.state == pb.WINDOW_STATE_CLOSED
     assert debts(response.remaining) == {pair: minor for pair, minor in OWED.items() if "SBI" in pair}
@@ -236,7 +261,7 @@ def test_a_refund_belongs_to_the_window_in_which_it_commits(nodes, admin):
         bob.stub.Refund(refund, metadata=bob.metadata)
     assert debts(close(admin).debts) == {("HDFC", "ICICI"): 30}
     assert debts(first.debts) == {("ICICI", "HDFC"): 100}
-    assert admin.get_window(first.number) == first
+    assert admin.call(pb.GetWindowRequest(number=first.number)).window == first
 
 
 @pytest.mark.ci
@@ -250,7 +275,7 @@ def test_empty_windows_are_closed_listed_and_settled(admin):
         with pytest.raises(ClientError, match=message):
             settle(admin, number)
     settle(admin, first.number)
-    listed = list(admin.list_windows())
+    listed = list(list_windows(admin))
     assert [each.number for each in listed] == list(range(second.number + 1, 0, -1))
     states = [pb.WINDOW_STATE_OPEN, pb.WINDOW_STATE_CLOSED, pb.WINDOW_STATE_SETTLED]
     assert [each.state for each in listed[:3]] == states

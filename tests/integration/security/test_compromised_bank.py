@@ -165,7 +165,7 @@ async def test_a_bank_that_invents_accounts_blocks_no_new_user_and_learns_no_nam
     def add_user():
         fields = {"role": Role.CUSTOMER, "password_hash": cached_hash("x"), "actor": "priya", "reason": "why"}
         with target.nodes.admin() as admin:
-            admin.add_user(admin_pb2.AddUserRequest(name="frank", accounts=[{"bank": "HDFC"}], **fields))
+            admin.call(admin_pb2.AddUserRequest(name="frank", accounts=[{"bank": "HDFC"}], **fields))
 
     async with serving(target, bank := InventingBank()):
         await asyncio.to_thread(add_user)

@@ -21,6 +21,7 @@ from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 
 import nodes.gateway.main  # noqa: F401 - it registers the descriptors of all services
 from interbank.api_key_format import api_key_id
+from interbank.deadlines import deadlines
 from interbank.names import PeerKind
 from interbank.v1 import checkout_pb2, feed_pb2, payment_pb2, replica_pb2
 from interbank.v1.feed_pb2_grpc import FeedServiceStub
@@ -515,7 +516,9 @@ def test_an_old_password_and_a_live_session_move_no_money_and_create_no_access(g
 def propose_deposit(gateway):
     """Require a second approver from now on, and return the id of a proposal of the operator priya."""
     with gateway.target.nodes.admin() as admin:
-        admin.apply_banks(banks_request(gateway.target.nodes._addressed_banks(), second_approver=True))
+        admin.call(
+            banks_request(gateway.target.nodes._addressed_banks(), second_approver=True), deadlines.slow_call_s
+        )
     device, added = gateway.add_passkey(gateway.log_in("priya").token, password="priya123")
     deposit = partial(gateway.call, added.login.token, CHANGE_ACCOUNT, *OPERATOR_CHANGES[CHANGE_ACCOUNT])
     deposit(device.sign(deposit().challenge))

@@ -18,10 +18,11 @@ from nodes.core.history.hash_chain import ChainPage
 from nodes.rpc.errors import FailedPrecondition
 from nodes.storage import database_at
 from nodes.storage.errors import NotInChain
+from tests.support.fake_admin import FakeAdmin
 from tests.support.in_process_cluster import InProcessCluster
 
 
-class Client:
+class Client(FakeAdmin):
     """Calls the services of HDFC directly."""
 
     def __init__(self, state):
@@ -30,17 +31,17 @@ class Client:
         self.bank = BankService("HDFC", engine, None, None)
         self._audit = BankAuditService(engine.query, engine.snapshots, self.bank.create_snapshot)
 
-    def read_state(self, request):
+    def ReadSnapshot(self, request):
         try:
             return run_without_loop(self._audit.ReadSnapshot(request, None))
         except FailedPrecondition as error:
             raise errors.FailedPrecondition(str(error)) from error
 
-    def read_records(self, after, until):
-        return run_without_loop(self._audit.ReadRecords(pb.ReadRecordsRequest(after=after, until=until), None))
+    def ReadRecords(self, request):
+        return run_without_loop(self._audit.ReadRecords(request, None))
 
-    def read_chain(self, after, until):
-        return run_without_loop(self._audit.ReadChain(pb.ReadChainRequest(after=after, until=until), None))
+    def ReadChain(self, request):
+        return run_without_loop(self._audit.ReadChain(request, None))
 
 
 @pytest.fixture
@@ -68,13 +69,13 @@ def test_a_copy_receives_only_the_later_records_and_all_that_the_next_handshake_
     cluster, client, tmp_path
 ):
     download(client, tmp_path)
-    bank, client.read_records = cluster.banks["HDFC"], Mock(wraps=client.read_records)
+    bank, client.ReadRecords = cluster.banks["HDFC"], Mock(wraps=client.ReadRecords)
     copied = bank.chain.head.last_sequence
     cluster.pay(5)
     cluster.pay(7, missed_by="HDFC")
     buffered = bank.chain.buffered["gateway"]
     download(client, tmp_path)
-    client.read_records.assert_called_once_with(copied, copied + 1)
+    client.ReadRecords.assert_called_once_with(pb.ReadRecordsRequest(after=copied, until=copied + 1))
     copy = run_without_loop(database_at(tmp_path / "copy").open_bank("HDFC"))
     assert contents(copy) == contents(bank.store)
     assert all(contents(copy))
@@ -97,12 +98,12 @@ def test_a_dead_stream_is_outlasted_and_a_living_gateway_is_reported(client, tmp
 
 
 FAULTS = {
-    "garbage": ("read_records", lambda _: {"page": b"\xc1"}),
-    "duplicate records": ("read_records", lambda page: {"page": encode(decode(page) * 2)}),
-    "missing records": ("read_records", lambda page: {"page": encode(decode(page)[1:])}),
-    "missing chain": ("read_chain", lambda _: {"page": encode(ChainPage())}),
-    "missing accounts": ("read_state", lambda _: {"page": encode(StatePage())}),
-    "damage": ("read_state", lambda _: {"damage": "page 7"}),
+    "garbage": ("ReadRecords", lambda _: {"page": b"\xc1"}),
+    "duplicate records": ("ReadRecords", lambda page: {"page": encode(decode(page) * 2)}),
+    "missing records": ("ReadRecords", lambda page: {"page": encode(decode(page)[1:])}),
+    "missing chain": ("ReadChain", lambda _: {"page": encode(ChainPage())}),
+    "missing accounts": ("ReadSnapshot", lambda _: {"page": encode(StatePage())}),
+    "damage": ("ReadSnapshot", lambda _: {"damage": "page 7"}),
 }
 
 
@@ -128,4 +129,4 @@ def test_endless_pages_are_cut_off(tmp_path, monkeypatch, limit):
         monkeypatch.setattr("nodes.audit.remote._STATE_BYTES_MAX", 9)
     endless = Mock(return_value=pb.ReadSnapshotResponse(page=encode(StatePage()), next_start=1))
     with pytest.raises(errors.Unavailable if limit == "time" else errors.Internal):
-        download(Mock(read_state=endless), tmp_path)
+        download(FakeAdmin(ReadSnapshot=endless), tmp_path)

@@ -18,6 +18,7 @@ from nodes.core.ledger import Account, Entry
 from nodes.core.models import Outcome, Reason
 from nodes.core.settlement import Window
 from nodes.storage.gateway_changes import RowChange
+from tests.support.fake_admin import FakeAdmin
 
 ENTRY = Entry(bytes(16), "alice", 1, 1, Outcome.COMMITTED, Reason.NONE, 7, "alice", "bob", 5, "INR")
 
@@ -26,30 +27,30 @@ def state_of(next_start=0, **fields):
     return pb.ReadSnapshotResponse(page=encode(StatePage(**fields)), next_start=next_start)
 
 
-class FakeNode:
+class FakeNode(FakeAdmin):
     """A node without records. ``methods`` replace its responses."""
 
     def __init__(self, head=None, bank_head=None, **methods):
         self.snapshots = 0
         self._head = head
         self.banks = [bank_pb2.BankSnapshot(bank="SBI", head=bank_head)]
-        vars(self).update(methods)
+        super().__init__(**methods)
 
-    def take_snapshot(self, *, retain_state, allow_absent):
-        assert retain_state
-        assert allow_absent
+    def CreateSnapshot(self, request):
+        assert request.retain_state
+        assert request.allow_absent
         self.snapshots += 1
         return operator_pb2.CreateSnapshotResponse(
             snapshot_number=self.snapshots, head=self._head, banks=self.banks
         )
 
-    def read_state(self, _request):
+    def ReadSnapshot(self, _request):
         return state_of()
 
-    def read_records(self, _after, _until):
+    def ReadRecords(self, _request):
         return pb.ReadRecordsResponse(page=encode([]))
 
-    def read_chain(self, _after, _until):
+    def ReadChain(self, _request):
         return pb.ReadChainResponse(page=encode(ChainPage()))
 
 
@@ -62,7 +63,7 @@ def test_every_page_of_accounts_is_read():
     def read_state(request):
         return state_of(accounts=[Account(str(request.start), "INR")], next_start=(request.start + 1) % 3)
 
-    accounts, _ = read_all(FakeNode(), FakeNode(read_state=read_state))
+    accounts, _ = read_all(FakeNode(), FakeNode(ReadSnapshot=read_state))
     assert [account.name for account in accounts] == ["0", "1", "2"]
 
 
@@ -70,18 +71,19 @@ def test_every_page_of_records_is_read_once_even_after_a_shortened_page(monkeypa
     monkeypatch.setattr("nodes.audit.remote.RECORDS_PAGE", 2)
     entries = [replace(ENTRY, sequence=sequence) for sequence in range(1, 7)]
 
-    def read_records(after, _until):
+    def read_records(request):
+        after = request.after
         end = after + 2 if after else 1
         return pb.ReadRecordsResponse(page=encode(entries[after:end]), shortened_to=0 if after else end)
 
     gateway = FakeNode(bank_head=bank_pb2.ChainHead(last_sequence=6))
-    _, pages = read_all(gateway, FakeNode(read_records=read_records))
+    _, pages = read_all(gateway, FakeNode(ReadRecords=read_records))
     assert [entry for page in pages for entry in page] == entries
 
 
 def test_a_window_that_was_recorded_after_the_snapshot_is_left_out():
     windows = [Window(number, 0, 0, {}, 0, 1, entry=number) for number in (1, 2)]
-    gateway = FakeNode(head=bank_pb2.ChainHead(number=1), read_state=lambda _: state_of(windows=windows))
+    gateway = FakeNode(head=bank_pb2.ChainHead(number=1), ReadSnapshot=lambda _: state_of(windows=windows))
     with read_snapshot(gateway, {"SBI": FakeNode()}) as (records, _):
         assert (records.windows, records.chain.actions) == (windows[:1], [(1, windows[0].action)])
 
@@ -91,14 +93,14 @@ def test_no_backup_is_taken_of_a_gateway_whose_tables_cannot_all_be_read(page):
     def read_state(request):
         return pb.ReadSnapshotResponse(page=encode(page)) if request.HasField("tables_from") else state_of()
 
-    gateway = FakeNode(read_state=read_state)
+    gateway = FakeNode(ReadSnapshot=read_state)
     with pytest.raises(Internal, match="release"), read_snapshot(gateway, {"SBI": FakeNode()}, for_backup=True):
         pass
     assert find_absent(gateway, FakeNode()) == []
 
 
 def audit_bank_that_sends(page):
-    bank = FakeNode(read_records=lambda *_: pb.ReadRecordsResponse(page=page))
+    bank = FakeNode(ReadRecords=lambda *_: pb.ReadRecordsResponse(page=page))
     with read_snapshot(FakeNode(bank_head=bank_pb2.ChainHead(last_sequence=1)), {"SBI": bank}) as records:
         return audit(*records)
 
@@ -127,7 +129,7 @@ def find_absent(gateway, bank):
         return list(records.absent)
 
 
-@pytest.mark.parametrize("method", ["read_state", "read_records", "read_chain"])
+@pytest.mark.parametrize("method", ["ReadSnapshot", "ReadRecords", "ReadChain"])
 def test_a_bank_that_dies_midway_is_absent_but_a_gateway_that_dies_is_an_error(method):
     def die(*_):
         raise Unavailable("gone")
@@ -142,7 +144,7 @@ def test_a_bank_that_dies_midway_is_absent_but_a_gateway_that_dies_is_an_error(m
 def test_a_bank_whose_pages_never_end_is_absent(monkeypatch, endless):
     monkeypatch.setattr(deadlines, "slow_call_s", 0.001)
     gateway = FakeNode(bank_head=None if endless == "accounts" else bank_pb2.ChainHead(**{endless: 2**60}))
-    assert find_absent(gateway, FakeNode(read_state=lambda _: state_of(int(endless == "accounts")))) == ["SBI"]
+    assert find_absent(gateway, FakeNode(ReadSnapshot=lambda _: state_of(int(endless == "accounts")))) == ["SBI"]
 
 
 @pytest.mark.parametrize(
@@ -164,9 +166,9 @@ def test_a_bank_that_sends_absurd_values_is_named_in_printable_findings(fields):
 
 @pytest.mark.parametrize("heads", ["", "5", '[["SBI", 1, "no hex"]]', '[["SBI", "one", ""]]'])
 def test_a_forged_recovery_is_a_finding_of_the_gateway(heads):
-    gateway = FakeNode(read_state=lambda _: state_of(recoveries=[Recovery(1, 0, "eve", "lost", 7, heads)]))
+    gateway = FakeNode(ReadSnapshot=lambda _: state_of(recoveries=[Recovery(1, 0, "eve", "lost", 7, heads)]))
     page = ChainPage(checkpoints=[(1, PeerCheckpoint("gateway", 1, bytes(32)))])
-    bank = FakeNode(read_chain=lambda *_: pb.ReadChainResponse(page=encode(page)))
+    bank = FakeNode(ReadChain=lambda *_: pb.ReadChainResponse(page=encode(page)))
     gateway.banks[0].head.number = 1
     with read_snapshot(gateway, {"SBI": bank}) as records:
         assert ("chain", "gateway") in {(each.check, each.node) for each in audit(*records).findings}
@@ -183,7 +185,7 @@ def test_an_expired_snapshot_is_retaken_a_limited_number_of_times():
             raise SnapshotExpired("expired")
         return state_of()
 
-    gateway, bank = FakeNode(), FakeNode(read_state=read_state)
+    gateway, bank = FakeNode(), FakeNode(ReadSnapshot=read_state)
     assert find_absent(gateway, bank) == ["SBI"]
     assert read_all(gateway, bank) == ([], [])
     assert gateway.snapshots == 7
@@ -191,7 +193,7 @@ def test_an_expired_snapshot_is_retaken_a_limited_number_of_times():
 
 def test_a_heuristic_decision_after_the_snapshot_is_not_part_of_it():
     state = state_of(resolutions=[Resolution(bytes(16), "alice", 1, True, "eve", "", 7, at) for at in (4, 5, 6)])
-    gateway = FakeNode(bank_pb2.ChainHead(number=5), read_state=lambda *_: state)
+    gateway = FakeNode(bank_pb2.ChainHead(number=5), ReadSnapshot=lambda *_: state)
     with read_snapshot(gateway, {"SBI": FakeNode()}) as (records, _):
         assert [entry for entry, _ in records.chain.actions] == [4, 5]
         assert len(records.resolutions) == 2
@@ -202,7 +204,8 @@ def test_chain_entries_that_recoveries_skipped_are_not_requested(monkeypatch):
     far = 10**15
     numbers, requests = [1, 2, 3, far, far + 1, far + 2, 2 * far], []
 
-    def read_chain(after, until):
+    def read_chain(request):
+        after, until = request.after, request.until
         requests.append(after)
         assert len(requests) < 10
         entries = [ChainHead(each, 0, b"") for each in numbers if after < each <= min(until, after + 2)]
@@ -210,7 +213,7 @@ def test_chain_entries_that_recoveries_skipped_are_not_requested(monkeypatch):
 
     skips = [(3, far), (far + 1, far + 2), (far + 2, 2 * far)]
     state = state_of(recoveries=[Recovery(to, one, "eve", "", 7, "[]") for one, to in skips])
-    gateway = FakeNode(bank_pb2.ChainHead(number=2 * far), read_state=lambda *_: state, read_chain=read_chain)
+    gateway = FakeNode(bank_pb2.ChainHead(number=2 * far), ReadSnapshot=lambda *_: state, ReadChain=read_chain)
     with read_snapshot(gateway, {"SBI": FakeNode()}) as (records, _):
         interleaved = zip(records.chain.entries(), records.chain.entries(), strict=True)
         assert [(one.number, other.number) for one, other in interleaved] == [(each, each) for each in numbers]

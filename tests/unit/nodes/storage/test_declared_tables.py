@@ -18,7 +18,6 @@ from msgspec.structs import fields, replace
 
 from interbank.blocking import run_without_loop
 from interbank.names import PeerKind
-from interbank.v1 import audit_pb2 as pb
 from interbank.v1 import bank_pb2, operator_pb2
 from nodes.audit.remote import DamagedNode, read_snapshot
 from nodes.audit.service import GatewayAuditService
@@ -45,6 +44,7 @@ from nodes.storage.sqlite import migrate
 from nodes.storage.sqlite.tables import GATEWAY_TABLES
 from tests.support.commit_logs import Logged
 from tests.support.databases import alter, damage, make_gateway_store, page_extent
+from tests.support.fake_admin import FakeAdmin
 from tests.support.recovery import commit_resolution, open_store, record_gateway_recovery
 
 OF_THE_STORES = {"decision", "chain_entry", "peer_checkpoint", "epoch", "bank", "search_secret", "node", "lease"}
@@ -107,7 +107,7 @@ def database(kind, original, request, tmp_path):
     return copy
 
 
-class RunningGateway:
+class RunningGateway(FakeAdmin):
     """Calls the audit service of a gateway that has no banks."""
 
     def __init__(self, database, runner):
@@ -115,19 +115,19 @@ class RunningGateway:
         self.store = self._run(database.open_gateway())
         self._service = GatewayAuditService(lambda function: function(SimpleNamespace(store=self.store)), Mock())
 
-    def take_snapshot(self, **_):
+    def CreateSnapshot(self, _request):
         head = self._run(self.store.chain_head())
         head = bank_pb2.ChainHead(number=head.number, last_sequence=head.last_sequence, hash=head.hash)
         return operator_pb2.CreateSnapshotResponse(head=head, epoch=self._run(self.store.tables.position()).epoch)
 
-    def read_state(self, request):
+    def ReadSnapshot(self, request):
         return self._run(self._service.ReadSnapshot(request, None))
 
-    def read_records(self, after, until):
-        return self._run(self._service.ReadRecords(pb.ReadRecordsRequest(after=after, until=until), None))
+    def ReadRecords(self, request):
+        return self._run(self._service.ReadRecords(request, None))
 
-    def read_chain(self, after, until):
-        return self._run(self._service.ReadChain(pb.ReadChainRequest(after=after, until=until), None))
+    def ReadChain(self, request):
+        return self._run(self._service.ReadChain(request, None))
 
 
 @pytest.fixture

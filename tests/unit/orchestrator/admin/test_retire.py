@@ -7,10 +7,12 @@ import pytest
 
 from interbank.tls import load_revocations
 from interbank.v1.admin_pb2 import RetireBankResponse
+from interbank.v1.operator_pb2 import GetStatusResponse
 from orchestrator.admin import retire
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import init_folder
 from orchestrator.pki.certificates import ensure_certificates
+from tests.support.fake_admin import FakeAdmin
 
 pytestmark = pytest.mark.slow
 
@@ -19,9 +21,9 @@ pytestmark = pytest.mark.slow
 def node(tmp_path, monkeypatch):
     """Stand in for a gateway that sees no obstacle, and for the bank."""
     list(ensure_certificates(load_config(init_folder(tmp_path, has_web=False)[0])))
-    node = Mock()
-    node.retire_bank.return_value = RetireBankResponse()
-    node.status().bank.own_ledger.outbox = 0
+    node = FakeAdmin(
+        RetireBank=Mock(return_value=RetireBankResponse()), GetStatus=Mock(return_value=GetStatusResponse())
+    )
     for name in ("connect_gateway", "connect_bank"):
         monkeypatch.setattr(retire, name, lambda *_: nullcontext(node))
     return node
@@ -39,14 +41,14 @@ def test_a_second_retirement_keeps_the_first(node, run, tmp_path):
 
 @pytest.mark.parametrize(("option", "unapplied", "code"), [("--dry-run", 0, 0), ("--reason=merged", 2, 1)])
 def test_a_dry_run_or_a_ledger_that_lacks_transfers_retires_nothing(node, run, tmp_path, option, unapplied, code):
-    node.status().bank.own_ledger.outbox = unapplied
+    node.GetStatus().bank.own_ledger.outbox = unapplied
     assert run("retire", "SBI", option).code == code
-    assert node.retire_bank.call_args.args[0].dry_run
+    assert node.RetireBank.call_args.args[0].dry_run
     assert retired_and_revoked(tmp_path) == ((), set())
 
 
 def test_a_dry_run_shows_the_balances_that_would_be_left(node, run, tmp_path):
     balances = [{"code": "balances", "text": "alice@SBI (₹5.00)"}]
-    node.retire_bank = lambda request: RetireBankResponse(obstacles=[] if request.leave_balances else balances)
+    node.RetireBank = lambda request: RetireBankResponse(obstacles=[] if request.leave_balances else balances)
     code, _, stderr = run("retire", "SBI", "--dry-run", "--leave-balances")
     assert (code, "₹5.00" in stderr, retired_and_revoked(tmp_path)) == (0, True, ((), set()))

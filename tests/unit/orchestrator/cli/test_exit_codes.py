@@ -1,12 +1,15 @@
 """The exit codes of commands whose operations succeed in part, or receive no response."""
 
-from unittest.mock import MagicMock, Mock
+from contextlib import nullcontext
+from unittest.mock import Mock
 
 import pytest
 
 from interbank import FailedPrecondition, OutcomeUnknown, Unavailable
+from interbank.v1.account_pb2 import ListAccountsResponse
 from orchestrator.admin.doctor import CheckResult
 from orchestrator.config.paths import init_folder
+from tests.support.fake_admin import FakeAdmin
 
 
 def checks(*statuses):
@@ -18,9 +21,7 @@ def settlement(due_minor, absent=()):
 
 
 def gateway_without(*banks):
-    gateway = MagicMock()
-    gateway.__enter__().list_accounts().unavailable_banks = banks
-    return gateway
+    return nullcontext(FakeAdmin(ListAccounts=lambda _: ListAccountsResponse(unavailable_banks=banks)))
 
 
 @pytest.mark.parametrize(

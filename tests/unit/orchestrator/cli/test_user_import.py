@@ -16,12 +16,14 @@ from interbank.v1 import admin_pb2, bank_pb2
 from nodes.common.lock import LockHeld, file_lock
 from nodes.core.users import activation
 from nodes.gateway.services.users import importing
+from nodes.rpc.calls import find_method
 from nodes.rpc.errors import FailedPrecondition
 from nodes.spreadsheets.members_file import read_members
 from nodes.storage import database_at
 from orchestrator.admin import client as admin_client
 from orchestrator.admin.registry import user_import, users
 from orchestrator.cli.users import user
+from tests.support.fake_admin import FakeAdmin
 from tests.support.gateway.administered import Administered
 from tests.support.registry import cached_hash
 
@@ -32,7 +34,7 @@ CONFIG += "banks: {HDFC: {address: localhost:1001}, ICICI: {address: localhost:1
 MEMBERS = "name,bank,opening_balance\nfrank,HDFC,5\ngrace,ICICI,\n"
 
 
-class Operator:
+class Operator(FakeAdmin):
     """Runs the commands, and stands in for their connection to the gateway."""
 
     def __init__(self, gateway, folder):
@@ -40,30 +42,17 @@ class Operator:
         self.after_add, self._loop = lambda: None, asyncio.get_running_loop()
         self.ignored, self.closed = ["@note", "email", "phone", "address", "room"], []
 
-    def call(self, method, request):
+    def call(self, request, _timeout_s=None):
+        method = find_method(type(request)).name
         try:
-            return asyncio.run_coroutine_threadsafe(self.gateway.call(method, request), self._loop).result()
+            response = asyncio.run_coroutine_threadsafe(self.gateway.call(method, request), self._loop).result()
         except FailedPrecondition as error:
             raise (errors.IdempotencyConflict if error.violations else errors.FailedPrecondition)(
                 str(error)
             ) from None
-
-    def add_user(self, request):
-        return self.call("AddUser", request)
-
-    def change_user(self, request):
-        return self.call("ChangeUser", request)
-
-    def preview_user_import(self, request):
-        return self.call("PreviewUserImport", request)
-
-    def import_users(self, request):
-        response = self.call("ImportUsers", request)
-        self.after_add()
+        if method == "ImportUsers":
+            self.after_add()
         return response
-
-    def list_users(self, **fields):
-        return self.call("ListUsers", admin_pb2.ListUsersRequest(**fields))
 
     async def ask_banks(self, _, read):
         """Stand in for HDFC, which has an account without a user, and for ICICI, which has its own ledger."""
@@ -223,7 +212,7 @@ async def test_a_renewal_replaces_only_the_expired_links_of_members_without_a_cr
 async def test_a_name_that_is_taken_during_the_import_gets_no_link_and_fails_the_command(operator, monkeypatch):
     monkeypatch.setattr(user_import, "_CALL_MIN", 1)
     rival = admin_pb2.AddUserRequest(name="grace", role="ROLE_OPERATOR", invite=True, actor="dave", reason="new")
-    rival.idempotency_key, operator.after_add = "once", lambda: operator.call("AddUser", rival)
+    rival.idempotency_key, operator.after_add = "once", lambda: operator.call(rival)
     result = await operator.run()
     assert ("line 3:" in str(result.exception), [*operator.rows()]) == (True, ["frank"])
 
@@ -390,8 +379,9 @@ async def test_an_invited_user_has_the_given_settings_and_a_link_to_the_console_
     ],
 )
 async def test_the_gateway_is_asked_for_exactly_the_change_that_the_options_describe(operator, line, fields):
-    operator.change_user = Mock(return_value=admin_pb2.ChangeUserResponse())
+    change, call = Mock(return_value=admin_pb2.ChangeUserResponse()), operator.call
+    operator.call = FakeAdmin(ChangeUser=change, ListUsers=call).call
     await operator.invoke(f"{line} --by priya --reason why")
-    [sent] = operator.change_user.call_args.args
+    [sent] = change.call_args.args
     sent.ClearField("idempotency_key")
     assert sent == admin_pb2.ChangeUserRequest(name="alice", actor="priya", reason="why", **fields)

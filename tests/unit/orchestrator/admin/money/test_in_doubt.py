@@ -13,6 +13,7 @@ from interbank.v1 import bank_pb2
 from orchestrator.admin.client import NO_RESPONSE, AdminClient
 from orchestrator.admin.money.in_doubt import list_in_doubt, retry_in_doubt
 from orchestrator.config.cluster_yaml import load_config
+from tests.support.fake_admin import FakeAdmin
 
 ID = UUID("01890a5d-ac96-774b-bcce-b302099a8057")
 BANKS = ["HDFC", "ICICI", "SBI"]
@@ -100,8 +101,8 @@ def test_a_resolution_needs_an_outcome_and_exactly_one_payment(cluster_that, run
     both, sent = holds("alice"), []
     both.MergeFrom(holds("bob"))
     cluster_that(lambda _: both)
-    monkeypatch.setattr(AdminClient, "resolve_in_doubt", sent.append)
-    monkeypatch.setattr(AdminClient, "retry_in_doubt", lambda _: None)
+    nodes = FakeAdmin(ListInDoubt=lambda _: both, ResolveInDoubt=sent.append, SendInquiry=lambda _: None)
+    monkeypatch.setattr(AdminClient, "call", nodes.call)
     of_bob = format_transaction_id(ID.bytes, "bob")
     assert [resolve(str(ID), outcome), resolve(of_bob), resolve(of_bob, outcome)] == [1, 2, 0]
     [request] = sent

@@ -14,6 +14,7 @@ from nodes.core.settlement import Clearing
 from nodes.presentation.settlement import Settlement
 from orchestrator.admin.money.settlement import describe_positions
 from orchestrator.cli.money.settlement import settlement
+from tests.support.fake_admin import FakeAdmin
 
 BALANCED, IMBALANCED = -5, -4
 
@@ -31,7 +32,7 @@ def test_an_imbalance_that_the_next_snapshot_does_not_show_is_ignored(
 ):
     snapshots = iter(owed)
 
-    def take_snapshot(allow_absent):
+    def take_snapshot(_request):
         due = {"HDFC": {"SBI": 5}, "SBI": {"HDFC": next(snapshots)}}
         totals = {bank: bank_pb2.SnapshotTotals(currency="INR", due_to_minor=to) for bank, to in due.items()}
         banks = [bank_pb2.BankSnapshot(bank=bank, totals=[each]) for bank, each in totals.items()]
@@ -39,7 +40,7 @@ def test_an_imbalance_that_the_next_snapshot_does_not_show_is_ignored(
 
     monkeypatch.setattr(
         "orchestrator.admin.money.settlement.connect_gateway",
-        lambda *_: nullcontext(SimpleNamespace(take_snapshot=take_snapshot)),
+        lambda *_: nullcontext(FakeAdmin(CreateSnapshot=take_snapshot)),
     )
     (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1}, SBI: {address: localhost:2}}")
     done = CliRunner().invoke(settlement, ["--file", str(tmp_path / "cluster.yaml"), "-o", "json"])
@@ -72,7 +73,7 @@ def test_the_positions_name_an_absent_bank_and_still_compare_the_others(tmp_path
     due = {"HDFC": {"SBI": 5, "ICICI": 70}, "SBI": {"HDFC": owed}}
     banks = [{"bank": bank, "totals": [{"currency": "INR", "due_to_minor": to}]} for bank, to in due.items()]
     snapshot = operator_pb2.CreateSnapshotResponse(banks=banks, absent_banks={"ICICI": "it is not connected"})
-    gateway = SimpleNamespace(take_snapshot=lambda allow_absent: allow_absent and snapshot)
+    gateway = FakeAdmin(CreateSnapshot=lambda request: request.allow_absent and snapshot)
     monkeypatch.setattr("orchestrator.admin.money.settlement.connect_gateway", lambda _: nullcontext(gateway))
     (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1}}")
     done = CliRunner().invoke(settlement, ["--file", str(tmp_path / "cluster.yaml"), "-o", "json"])
@@ -81,9 +82,8 @@ def test_the_positions_name_an_absent_bank_and_still_compare_the_others(tmp_path
 
 
 def test_closing_waits_for_a_gateway_that_has_just_started_without_a_bank(tmp_path, monkeypatch):
-    gateway = Mock()
-    gateway.close_window.side_effect = [Unavailable("starting"), settlement_pb2.CloseWindowResponse()]
-    gateway.get_window_with_balances.return_value = settlement_pb2.GetWindowResponse()
+    close = Mock(side_effect=[Unavailable("starting"), settlement_pb2.CloseWindowResponse()])
+    gateway = FakeAdmin(CloseWindow=close, GetWindow=lambda _: settlement_pb2.GetWindowResponse())
     monkeypatch.setattr("orchestrator.cli.money.settlement._connect", lambda _: nullcontext(gateway))
     (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1}}")
     done = CliRunner().invoke(settlement, ["close", "7", "--by=eve", "--file", str(tmp_path / "cluster.yaml")])
@@ -102,8 +102,8 @@ def test_a_net_position_is_the_sum_over_all_other_banks_even_if_they_are_absent(
 def test_a_window_that_is_settled_in_part_fails_and_shows_who_has_yet_to_pay(run, tmp_path, monkeypatch):
     paid, waiting = ({"debtor": bank, "creditor": "HDFC", "amount_minor": "5", "currency": "EUR"} for bank in "AB")
     window = {"debts": [paid, waiting], "settled_debts": [paid]}
-    gateway = Mock(
-        settle_window=lambda *_: settlement_pb2.SettleWindowResponse(window=window, remaining=[waiting])
+    gateway = FakeAdmin(
+        SettleWindow=lambda _: settlement_pb2.SettleWindowResponse(window=window, remaining=[waiting])
     )
     monkeypatch.setattr("orchestrator.cli.money.settlement._connect", lambda _: nullcontext(gateway))
     (tmp_path / "cluster.yaml").touch()
@@ -115,14 +115,14 @@ def test_a_window_that_is_settled_in_part_fails_and_shows_who_has_yet_to_pay(run
 
 
 def test_an_export_replaces_its_file_only_when_it_is_complete(tmp_path, monkeypatch):
-    def list_pages(number):
+    def list_pages(request, _timeout_s):
         row = {"account": "cafe@UNI", "in_minor": "350", "has_own_ledger": True}
         row |= {"out_minor": "30", "refunds_minor": "10", "withdrawals_minor": "20", "display_name": "Jo"}
         yield settlement_pb2.ListWindowAccountsResponse(accounts=[row], currency="EUR")
-        if number == 2:
+        if request.number == 2:
             raise Unavailable("the gateway has stopped")
 
-    gateway, config = Mock(list_window_accounts=list_pages), tmp_path / "cluster.yaml"
+    gateway, config = Mock(pages=list_pages), tmp_path / "cluster.yaml"
     monkeypatch.setattr("orchestrator.cli.money.settlement._connect", lambda _: nullcontext(gateway))
     config.write_text("banks: {HDFC: {address: localhost:1}}")
     path = tmp_path / "books/month.csv"

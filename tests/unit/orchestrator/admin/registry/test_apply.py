@@ -4,7 +4,6 @@ import asyncio
 import json
 from contextlib import nullcontext
 from functools import partial
-from types import SimpleNamespace
 
 import pytest
 
@@ -17,6 +16,7 @@ from orchestrator.admin.registry import apply as module
 from orchestrator.admin.registry import declared_users, opening_balances, settings
 from orchestrator.cli.apply import describe_changes
 from orchestrator.config.cluster_yaml import load_config
+from tests.support.fake_admin import FakeAdmin
 from tests.support.gateway.fixtures import administered as administered
 from tests.support.gateway.fixtures import open_store as open_store
 from tests.support.gateway.fixtures import store as store
@@ -54,7 +54,7 @@ async def apply(administered, tmp_path, monkeypatch):
         return {each.name: each.description for each in apply.result.changes}
 
     apply.fails_at = 0
-    client = SimpleNamespace(apply_users=apply_users, apply_banks=lambda request: call("ApplyBanks", request))
+    client = FakeAdmin(ApplyUsers=apply_users, ApplyBanks=lambda request: call("ApplyBanks", request))
     monkeypatch.setattr(module, "connect_gateway", lambda _: nullcontext(client))
     monkeypatch.setattr(declared_users, "_PAGE_USERS", 2)
     monkeypatch.setattr("nodes.gateway.services.users.service.USERS_PAGE", 2)

@@ -3,13 +3,13 @@
 import json
 from contextlib import nullcontext
 from datetime import UTC, datetime
-from types import SimpleNamespace
 
 import pytest
 
 from interbank.v1 import reconciliation_pb2 as pb
-from interbank.v1.settlement_pb2 import Window
+from interbank.v1.settlement_pb2 import ListWindowsResponse, Window
 from nodes.presentation.reconciliation import LINES, line_code
+from tests.support.fake_admin import FakeAdmin
 
 
 @pytest.fixture(autouse=True)
@@ -18,14 +18,16 @@ def figures(tmp_path, monkeypatch):
     figures = pb.GetReconciliationResponse(currency="INR", lines=[{"code": line_code(name)} for name in LINES])
     january = Window(number=7, closed_by="@gateway", closed_at=datetime(2027, 2, 1, 0, 0, 1, tzinfo=UTC))
 
-    def get_reconciliation(bank, window):
-        figures.bank, figures.window = bank, window
+    def get_reconciliation(request):
+        figures.bank, figures.window = request.bank, request.window
         return figures
 
-    gateway = SimpleNamespace(
-        list_windows=lambda: [Window(number=8), january],
-        get_reconciliation=get_reconciliation,
-        list_reconciliation_items=lambda *_: [],
+    gateway = FakeAdmin(
+        ListWindows=lambda request: ListWindowsResponse(
+            windows=[] if request.before else [Window(number=8), january]
+        ),
+        GetReconciliation=get_reconciliation,
+        ListReconciliationItems=lambda _: pb.ListReconciliationItemsResponse(),
     )
     monkeypatch.setattr("orchestrator.admin.client.connect_gateway", lambda _: nullcontext(gateway))
     return figures

@@ -13,7 +13,6 @@ from interbank.connection import REQUEST_BYTES_MAX
 from interbank.errors import from_pay_error
 from interbank.names import payment_id_from_key
 from interbank.payment_files import file_payment_id
-from interbank.v1 import funding_pb2 as pb
 from interbank.v1.account_pb2 import ChangeAccountRequest
 from nodes.core.coordinator import BankUnavailable
 from nodes.core.models import Kind
@@ -26,6 +25,7 @@ from nodes.rpc.context import set_caller
 from nodes.storage import database_at
 from orchestrator.admin import client
 from orchestrator.cli.money.accounts import account, payment_refund
+from tests.support.fake_admin import FakeAdmin
 from tests.support.gateway.administered import Administered
 from tests.support.gateway.engine import OPERATOR
 from tests.support.gateway.funding import OPENING_MINOR, start_with_banks
@@ -36,7 +36,7 @@ CONFIG = "currency: INR\ngateway: {address: localhost:1000}\n"
 CONFIG += "banks: {HDFC: {address: localhost:1001}, ICICI: {address: localhost:1002}}\n"
 
 
-class Operator:
+class Operator(FakeAdmin):
     """Runs the commands, and stands in for their connection. The gateway runs in the thread of ``portal``."""
 
     def __init__(self, folder, portal):
@@ -70,7 +70,7 @@ class Operator:
                 error.message
             ) from None
 
-    def change_account(self, request):
+    def ChangeAccount(self, request):
         return self._call(self._accounts.ChangeAccount, request)
 
     def change_as_release_3_0(self, payment_id, kind, account, amount_minor=0):
@@ -82,22 +82,19 @@ class Operator:
             "memo": "why",
             "actor": "eve",
         }
-        self.change_account(ChangeAccountRequest(payment_id=payment_id, kind=kind, **fields))
+        self.call(ChangeAccountRequest(payment_id=payment_id, kind=kind, **fields))
 
-    def preview_batch(self, parts):
+    def stream(self, requests, _timeout_s):
         async def collect(*arguments):
             async def send():
                 for request in arguments[:-1]:
                     yield request
 
-            preview = pb.PreviewLargeBatchResponse()
-            async for response in self._funding.PreviewLargeBatch(send(), None):
-                preview.MergeFrom(response)
-            return preview
+            return [response async for response in self._funding.PreviewLargeBatch(send(), None)]
 
-        return self._call(collect, *(pb.PreviewLargeBatchRequest(batch=part) for part in parts))
+        return self._call(collect, *requests)
 
-    def run_batch(self, request):
+    def RunBatch(self, request):
         interfere, self.before_run = self.before_run, lambda: None
         interfere()
         return self._call(self._funding.RunBatch, request)
@@ -336,7 +333,7 @@ def test_a_failure_says_either_not_started_or_unknown(operator, monkeypatch, com
         raise lost.pop() if lost else from_pay_error(error_to_proto(rejection_error(BankUnavailable("HDFC"))))
 
     lost = [OutcomeUnknown("no response")] * is_first_lost
-    operator.change_account = operator.reverse_payment = operator.run_batch = fail
+    operator.ChangeAccount = operator.ReversePayment = operator.RunBatch = fail
     monkeypatch.setattr(retry, "stop_before_delay", lambda _: stop_after_attempt(2))
     if command == "reversal":
         options = ["--reason", "why", "-f", str(operator.folder / "cluster.yaml")]

@@ -5,7 +5,6 @@ A new command or option fails here until it has a row. The commands run up to th
 """
 
 import shlex
-from types import SimpleNamespace
 from typing import NamedTuple
 from uuid import UUID
 
@@ -271,7 +270,7 @@ def respond(request):
     """Return the least that lets a command go on to its next request."""
     if isinstance(request, list):
         results = [{"row": row} for part in request for row in part.batch.rows]
-        return funding_pb2.PreviewLargeBatchResponse(results=results)
+        return [funding_pb2.PreviewLargeBatchResponse(results=results)]
     name = type(request).__name__.removesuffix("Request")
     desk = {"name": "Desk", "origins": ["https://desk.example"], "is_cashier": True, "float_minor": 100}
     run = {"id": "RUN1", "bank": "UNI", "currency": "EUR"}
@@ -290,6 +289,7 @@ def respond(request):
         "GetPayoutEvidence": lambda: {"recovery": {"confirmation": "seen"}} if request.bank == "COOP" else {},
         "GetPayoutRun": lambda: {"run": run},
         "GetReconciliation": lambda: {"currency": "EUR"},
+        "ListInDoubt": lambda: {"holds": [{"key": {"payment_id": HELD[0], "payer": HELD[1]}}]},
         "Reconcile": lambda: {"stopped": "restored"},
     }.get(name, dict)()
     return GetMessageClass(request.DESCRIPTOR.file.message_types_by_name[f"{name}Response"])(**fields)
@@ -305,11 +305,10 @@ def send(tmp_path, monkeypatch):
     def connect(self, address, _, bank=None):
         self._address, self._peer_name = address, bank or ""
 
-    hold = SimpleNamespace(key=bank_pb2.TransactionKey(payment_id=HELD[0], payer=HELD[1]))
     monkeypatch.setattr(client, "load_operator_tls", lambda _: None)
     monkeypatch.setattr(client.AdminClient, "__init__", connect)
     monkeypatch.setattr(client.AdminClient, "close", lambda _: None)
-    monkeypatch.setattr(client.AdminClient, "list_in_doubt", lambda _: [hold])
+    monkeypatch.setattr(client, "_VALIDATORS", {})
     monkeypatch.setattr(users, "is_running", lambda _: True)
 
     def run(name, arguments):

@@ -19,6 +19,7 @@ from orchestrator.lab.harness.outbox_client import attempt_from_item
 from orchestrator.lab.harness.workload import COMMITTED, DECLINED, REJECTED, UNKNOWN, Attempt, ReadOp
 from tests.crashes import checks
 from tests.support.databases import alter
+from tests.support.fake_admin import FakeAdmin
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 
 pytestmark = pytest.mark.slow
@@ -260,14 +261,14 @@ def test_created_or_lost_money_is_found(monkeypatch, hdfc, due, paid_in, finding
 
     banks = [totals("HDFC", "ICICI", paid_in, due, hdfc), totals("ICICI", "HDFC", 500, -300, [])]
     response = respond(SimpleNamespace(banks=banks, unavailable_banks=[]))
-    gateway = SimpleNamespace(take_snapshot=response, collect_totals=response)
+    gateway = FakeAdmin(CreateSnapshot=response, CollectTotals=response)
     monkeypatch.setattr(checker, "connect_gateway", lambda _: nullcontext(gateway))
     monkeypatch.setattr(checks, "connect_gateway", lambda _: nullcontext(gateway))
     assert [line[: len(finding)] for line in checks.check_money(CLUSTER, 1000)] == ([finding] if finding else [])
 
 
 def test_money_cannot_be_checked_without_a_snapshot(monkeypatch):
-    gateway = SimpleNamespace(take_snapshot=respond(Unavailable("HDFC is unavailable")))
+    gateway = FakeAdmin(CreateSnapshot=respond(Unavailable("HDFC is unavailable")))
     monkeypatch.setattr(checker, "connect_gateway", lambda _: nullcontext(gateway))
     monkeypatch.setattr("nodes.common.waiting.TIMEOUT_S", 0)
     with pytest.raises(CommandError, match="could not take a consistent snapshot"):
