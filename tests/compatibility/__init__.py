@@ -9,6 +9,10 @@
     outbox.db.gz             an outbox with a committed payment, and one whose outcome is unknown
     recovery/                its commit log and its backups, without private keys
     responses.json.gz        its HTTP API's responses by path, the facts of `treasury`, and ids and API keys
+    lost-machine/            another cluster's key files, with test keys, and its restic repository
+
+3.0.1/ is the only recording of the gateway's schema 19. In lost-machine/, 2.0 has a backup and a commit log
+instead of a repository, and the encrypted key file exists from 3.2 on.
 
 The two descriptions of the APIs exist from 3.2 on. removed.txt lists what has been deleted from the gRPC API
 since, in the words of `buf breaking`, and `make check` allows no other break.

@@ -44,6 +44,7 @@ from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.supervisor.postmaster import find_programs
 from tests.compatibility import treasury
+from tests.compatibility.lost_machine import record_lost_machine
 from tests.support import camt
 from tests.support.authenticator import Authenticator
 from tests.support.cluster_files import set_database
@@ -81,7 +82,7 @@ def pay(customer: Customer, key: str, currency: str):
 
 
 def record(target: Path, buf: str, scratch: Path) -> None:
-    """Write a recording into ``target``. It contains no private key."""
+    """Write a recording into ``target``. Only its folder lost-machine/ contains private keys."""
     files = {"openapi.json.gz": json.dumps(current_document()).encode()}
     build = buf, "build", ROOT / "proto", "--exclude-source-info", "-o", "-"
     files["grpc.binpb.gz"] = subprocess.check_output(build)
@@ -115,6 +116,7 @@ def record(target: Path, buf: str, scratch: Path) -> None:
         assert b"PRIVATE KEY" not in content, name
         (target / name).parent.mkdir(parents=True, exist_ok=True)
         (target / name).write_bytes(gzip.compress(content, mtime=0) if name.endswith(".gz") else content)
+    record_lost_machine(target / "lost-machine", scratch / "lost-machine")
 
 
 def _with_opening_balances(users: dict) -> dict:
