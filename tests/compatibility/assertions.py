@@ -7,7 +7,7 @@ from tests.compatibility.recording import deposit_statement, log_in, undo_sale
 
 def has_closed_loop(recording):
     """Whether the release stored contacts, cashiers, tills' sales, bank transfers and proposals."""
-    return recording.name not in ("2.0", "3.0")
+    return recording.name not in ("2.0", "3.0", "3.0.1")
 
 
 def only_fields_of(recorded, value):
