@@ -37,8 +37,9 @@ _CREDIT_CAUTIONS: dict[int, str] = {
     State.MATCHED: "The next upload of its statement credits it. If you send the money back, dismiss it first.",
     State.POSSIBLE_DUPLICATE: "Credit it only if your online banking shows this amount, and it has been neither"
     " credited under another date nor deposited by hand.",
-    State.LISTED: "No upload credits it, for example because it was imported with a correction, or before its"
-    " member had an account. Credit it only if your online banking shows it, and she has not received it yet.",
+    State.LISTED: "No upload credits it, for example because it was imported with a correction or after a"
+    " recovery, or before its member had an account. Credit it only if your online banking shows it, and she has"
+    " not received it yet.",
     State.REVERSED: "Credit it only if the reversal belongs to another transfer. If it has been deposited by hand,"
     " say so when you dismiss it, which puts its reversal on the list.",
 }
@@ -67,7 +68,9 @@ def warn_of_transfer(state: int, is_credit: bool) -> str:
         return (
             "The real bank has taken back an earlier credit. If the unmatched list has that credit, dismiss both,"
             " and withdraw nothing. Otherwise, if a member was credited for it, look at the member's balance,"
-            " withdraw as much of the amount as is there, and then dismiss this reversal. Ask the member for the"
+            " withdraw as much of the amount as is there, and then dismiss this reversal. If her money is in a"
+            " payout that the bank does not have yet, put that back first. If she has left, transfer only what she"
+            " is still owed, and record her payout as paid by hand before the next run. Ask the member for the"
             " rest, which stays in the shortfall until it is repaid. Dismiss that repayment as your own money, or"
             " withdraw it if it has been credited. If you have sent the recalled money back yourselves, dismiss"
             " only the reversal, and assign any later transfer of that member that is listed."

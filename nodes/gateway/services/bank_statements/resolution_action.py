@@ -10,7 +10,9 @@ from interbank.v1 import proposal_pb2
 from interbank.v1.proposal_pb2 import ProposalStep
 from nodes.bank_statements.transfers import DISPOSITIONS, count_and_total
 from nodes.core.closed_loop.bank_transfers import State
-from nodes.core.closed_loop.batches import describe_largest, is_final_decline
+from nodes.core.closed_loop.batches import describe_largest, is_final_decline, shorten
+from nodes.core.closed_loop.payout_evidence import may_recall_top_up
+from nodes.core.closed_loop.payouts import UNSETTLED
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
@@ -40,6 +42,7 @@ async def _describe_one(request: pb.ResolveTransferRequest, engine: PaymentEngin
         *_describe_entry(choice),
         *_describe_effect(choice),
         *warn(warn_of_transfer(choice.item.state, choice.transfer.is_credit)),
+        *await _warn_of_unsent_payouts([choice], engine),
         ("Reason", parse_reason(request.reason)),
     ]
     return Description(_name_decision(choice), details)
@@ -87,11 +90,31 @@ def _describe_effect(choice: Choice) -> list[Detail]:
     return details
 
 
+async def _warn_of_unsent_payouts(choices: Sequence[Choice], engine: PaymentEngine) -> list[Detail]:
+    """Name the payouts that may hold recalled money. Their wallets are empty, so nothing else shows it."""
+    accounts = {it.item.account for it in choices if it.item.is_open and may_recall_top_up(it.transfer)} - {""}
+    if not accounts:
+        return []
+    unsent = await engine.read(lambda state: state.store.tables.payouts.in_states(UNSETTLED))
+    currency = choices[0].transfer.currency
+    texts = [
+        f"{format_money(it.amount_minor, currency)} for {it.account}" for it in unsent if it.account in accounts
+    ]
+    if not texts:
+        return []
+    return warn(
+        f"The recalled money may be in a payout that no statement shows as sent: {shorten(texts)}. After this"
+        " dismissal, that payout can be made IN FULL. If the bank does not have it yet, put it back first, and"
+        " withdraw the recalled amount. For a leaver, record a payment by hand before the next run."
+    )
+
+
 async def _describe_several(request: pb.ResolveTransfersRequest, engine: PaymentEngine) -> Description:
     choices = await check_resolution(engine, request)
     if not (left := [choice for choice in choices if not choice.is_done]):
         raise FailedPrecondition("these entries have already been resolved in this way")
     title, details = _describe_credits(left) if left[0].account else _describe_dismissals(left)
+    details += await _warn_of_unsent_payouts(left, engine)
     if len(left) < len(choices):
         details.append(("Resolved earlier", f"{len(choices) - len(left):,} of the {len(choices):,} entries"))
     return Description(title, [*details, ("Reason", parse_reason(request.reason))])

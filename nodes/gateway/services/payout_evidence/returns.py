@@ -16,7 +16,7 @@ from nodes.core.closed_loop.batches import limit, shorten
 from nodes.core.closed_loop.payout_resolutions import UNPAID
 from nodes.core.closed_loop.payouts import Payout, PayoutResolution
 from nodes.gateway.batch import ReadState
-from nodes.gateway.services.payout_evidence.stops import ENTRIES_MAX, describe_entry
+from nodes.gateway.services.payout_evidence.stops import describe_entry, read_recalls
 from nodes.rpc.errors import FailedPrecondition
 
 _VIOLATIONS_MAX = 20
@@ -78,8 +78,7 @@ async def check_evidence(request: ResolvePayoutsRequest, payouts: Sequence[Payou
 async def require_no_recall(payouts: Collection[Payout], state: ReadState) -> None:
     """Raise `FailedPrecondition` if an open reversal may have recalled a top-up of a payout's account."""
     for bank in {payout.bank for payout in payouts}:
-        entries = await state.store.tables.bank_transfers.read_against_payouts(bank, ENTRIES_MAX)
-        recalls = {entry.account: entry for entry in entries if rules.may_recall_top_up(entry)}
+        recalls = await read_recalls(bank, state)
         for payout in payouts:
             if payout.bank == bank and (recall := recalls.get(payout.account) or recalls.get("")):
                 raise FailedPrecondition(

@@ -60,13 +60,29 @@ async def check_cash_payout(change: Transaction, state: GatewayState) -> None:
         return
     if change.key in state.coordinator.in_flight or await state.store.load_decisions([change.key]):
         return
-    for entry in await state.store.tables.bank_transfers.read_against_payouts(change.payer_bank, ENTRIES_MAX):
-        if may_recall_top_up(entry) and entry.account == account_of(change):
-            raise FailedPrecondition(
-                f"{describe_entry(entry)} has recalled a top-up of {entry.account}: withdraw that amount without"
-                " paying it out, and dismiss the reversal under Top-ups, before you pay out any cash",
-                reason="PAYOUTS_STOPPED",
-            )
+    if recall := (await read_recalls(change.payer_bank, state)).get(account_of(change)):
+        raise FailedPrecondition(
+            f"{describe_entry(recall)} has recalled a top-up of {account_of(change)}: withdraw that amount without"
+            " paying it out, and dismiss the reversal under Top-ups, before you pay out any cash",
+            reason="PAYOUTS_STOPPED",
+        )
+
+
+async def read_recalls(bank: str, state: ReadState) -> dict[str, BankTransfer]:
+    """Return an open reversal for each account whose top-up it may recall. The key "" stands for any account."""
+    reader = state.store.tables.bank_transfers
+    recalls = [entry for entry in await reader.read_against_payouts(bank, ENTRIES_MAX) if may_recall_top_up(entry)]
+    paired = await reader.load_many({recall.credit_id for recall in recalls if recall.credit_id})
+    sequences = {credit.id: credit.credited_sequence for credit in paired}
+    by_account = {}
+    for recall in recalls:
+        account = recall.account
+        # A reversal need not repeat the member's reference, and staff may have assigned its credit to anybody.
+        if sequence := sequences.get(recall.credit_id):
+            for deposit in await state.store.read_decisions(sequence - 1, sequence):
+                account = account_of(deposit.transaction)
+        by_account[account] = recall
+    return by_account
 
 
 async def require_plannable(bank: str, state: GatewayState) -> Review | None:

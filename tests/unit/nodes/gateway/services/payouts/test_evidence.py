@@ -293,6 +293,29 @@ async def test_a_recalled_top_up_is_not_paid_out_in_cash(treasury):
     assert treasury.bank.gains() == [-5, 0]
 
 
+@pytest.mark.parametrize(("credited", "recalled"), [("alice", ""), ("nobody", ""), ("nobody", "nobody")])
+async def test_a_recall_stops_the_cash_of_whoever_was_credited_whatever_its_text(treasury, credited, recalled):
+    await treasury.upload(top_up := treasury.credit(200, credited, days_ago=1, bank_reference="R1"))
+    for listed in (await treasury.call("ListUnmatchedTransfers")).transfers:
+        await treasury.call("ResolveTransfer", id=listed.id, account="alice@HDFC", **WHY)
+    await treasury.upload(treasury.recall(top_up) | ({} if recalled else {"text": "Recall"}))
+    cash = DEPOSIT | {"kind": Kind.WITHDRAWAL, "amount_minor": 5, "is_cash": True, "actor": "root"}
+    assert await reason_of(treasury.call("ChangeAccount", **cash | {"account": "alice@HDFC"})) == STOPPED
+    await treasury.call("ChangeAccount", **cash | {"account": "bob@HDFC"})
+    assert treasury.bank.gains() == [200, -5]
+
+
+@pytest.mark.parametrize("fields", [{}, {"run_id": ""}], ids=["in a run", "owed to a leaver"])
+@pytest.mark.parametrize("method", ["ResolveTransfer", "ResolveTransfers"])
+async def test_the_approver_of_a_recalls_dismissal_sees_the_payout_that_holds_its_money(treasury, fields, method):
+    await recall_top_up(treasury)
+    await treasury.withdraw(777, **fields)
+    [listed] = (await treasury.evidence()).entries
+    chosen = {"id": listed.id} if method == "ResolveTransfer" else {"transfers": [{"id": listed.id}]}
+    proposal = await treasury.desk.propose(method, reason="why", **chosen)
+    assert any(detail.is_warning and "7.77" in str(detail) for detail in proposal.details)
+
+
 # -- the debits of a lost run ---------------------------------------------------
 
 
