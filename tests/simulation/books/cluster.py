@@ -167,7 +167,9 @@ class Cluster:
 
     def start_run(self, run_id: str) -> None:
         """Start a planned payout run, or finish it. After a recovery, confirm that no order waits at the bank."""
+        commits_left = self.commits_left  # Any call resets it.
         confirmation = self.call("GetPayoutEvidence", bank=BANK).recovery.confirmation
+        self.commits_left = commits_left
         self.call("StartPayoutRun", run_id=run_id, recovery_confirmation=confirmation, actor="eve")
 
     def close_month(self) -> None:

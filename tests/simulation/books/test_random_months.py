@@ -16,6 +16,7 @@ RARE_EVENTS = {
     "correction",
     "filled gap",
     "killed import",
+    "killed payout run",
     "lost record of a credit",
     "refusal",
     "rejected payout resolved",
