@@ -214,7 +214,7 @@ async def complete_history(
     await reopen_bank_transfers(store)
     result.without_password = await end_sessions(store, order.actor)
     if result.losses or not heads.are_in_place:  # Nothing shows that a shipped copy of the log is complete.
-        await record_truncation(store, store, order.ordered_at_us, result.ends_at_us)
+        await record_truncation(store, store, order.ordered_at_us, result.ends_at_us, has_lost_log=True)
         dropped, copied = trace_dropped(rescue.dropped_postings()), start.copied.head.last_sequence
         await doubt_lost_payouts(store, copied, dropped, witnesses.ledgers, result.ends_at_us)
         result.payouts_in_doubt = await list_doubts(store)

@@ -6,7 +6,7 @@ from nodes.storage.interface import GatewayStore
 
 
 async def record_truncation(
-    store: GatewayStore, source: GatewayStore, recovered_at_us: int, ends_at_us: int
+    store: GatewayStore, source: GatewayStore, recovered_at_us: int, ends_at_us: int, *, has_lost_log: bool = False
 ) -> None:
     """Record in ``store`` that its history is complete only up to ``ends_at_us``.
 
@@ -16,6 +16,8 @@ async def record_truncation(
     """
     earlier = await source.tables.truncations()
     if earlier and earlier[-1].recovered_at_us == recovered_at_us:  # One recovery rolls forward, and goes back.
-        ends_at_us = min(ends_at_us, earlier.pop().ends_at_us)
-    newest = Truncation(len(earlier) + 1, (await store.tables.position()).epoch, recovered_at_us, ends_at_us)
+        first = earlier.pop()
+        ends_at_us, has_lost_log = min(ends_at_us, first.ends_at_us), has_lost_log or first.has_lost_log
+    epoch = (await store.tables.position()).epoch
+    newest = Truncation(len(earlier) + 1, epoch, recovered_at_us, ends_at_us, has_lost_log)
     await store.commit(save_truncations([*earlier, newest]))

@@ -10,6 +10,9 @@ not confirm. That is a credit:
 - outside that part, and before days that may be missing, or before a recent correction that still stands.
 
 Members repeat their top-ups, so in the last two cases, two different references of the bank settle the doubt.
+
+A credit can also move far beyond days that may be missing. Such days are common, so a later part is doubted only
+for a credit from before them that has the same reference of the bank.
 """
 
 from collections import defaultdict
@@ -17,11 +20,11 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from nodes.core.closed_loop.bank_transfers import BankTransfer, bank_key_of
-from nodes.core.closed_loop.real_account import Correction, add_days
+from nodes.core.closed_loop.real_account import Correction, RealAccount, add_days
 from nodes.core.closed_loop.statement_parts import Part
 
 _CORRECTION_DAYS = 90
-"""For how long a correction is recent. Some stand for good, and must not hold up repeated top-ups for ever."""
+"""For how long a correction or a skipped day is recent. It must not hold up repeated top-ups for ever."""
 
 
 class NewCredits(NamedTuple):
@@ -33,6 +36,15 @@ class NewCredits(NamedTuple):
     last_date: str
     unconfirmed_through: str
     """The last of the earlier days that the part's opening balance does not confirm, or an empty string."""
+    skipped_through: str
+    """The result of `find_skipped_through`."""
+
+
+def find_skipped_through(part: Part, account: RealAccount | None) -> str:
+    """Return the latest day that an import has perhaps skipped, if it is recent, or else an empty string."""
+    if account and account.skipped_through >= add_days(part.days[0], -_CORRECTION_DAYS):
+        return account.skipped_through
+    return ""
 
 
 def find_unconfirmed_through(part: Part, corrections: Iterable[Correction]) -> str:
@@ -59,8 +71,15 @@ def find_doubted(
         bank_keys = defaultdict[object, set[str]](set)
         for record in unconfirmed:
             bank_keys[_undated(record)].add(bank_key_of(record))
+        before_gap = {
+            (_undated(record), bank_key_of(record))
+            for record in records
+            if record.booking_date <= part.skipped_through and record.id not in part.part_ids
+        }
         for credit in part.credits:
-            if _undated(credit) in lacked or _may_be_among(bank_key_of(credit), bank_keys[_undated(credit)]):
+            undated, bank_key = _undated(credit), bank_key_of(credit)
+            has_crossed_gap = bool(bank_key) and (undated, bank_key) in before_gap
+            if has_crossed_gap or undated in lacked or _may_be_among(bank_key, bank_keys[undated]):
                 yield credit.id
 
 

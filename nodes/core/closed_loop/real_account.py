@@ -25,6 +25,8 @@ class RealAccount(Record, frozen=True):
     """The bank's number of the latest imported statement that had one (`nodes.core.closed_loop.skipped_days`)."""
     numbered_through: str = ""
     """The last day of that statement."""
+    skipped_through: str = ""
+    """The latest day that an import has perhaps skipped (`nodes.core.closed_loop.equal_credits`)."""
 
 
 class Correction(Record, frozen=True):

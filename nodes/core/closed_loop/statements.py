@@ -43,7 +43,12 @@ from nodes.core.closed_loop.bank_transfers import (
 )
 from nodes.core.closed_loop.batch_bookings import regroup
 from nodes.core.closed_loop.corrections import Corrections
-from nodes.core.closed_loop.equal_credits import NewCredits, find_doubted, find_unconfirmed_through
+from nodes.core.closed_loop.equal_credits import (
+    NewCredits,
+    find_doubted,
+    find_skipped_through,
+    find_unconfirmed_through,
+)
 from nodes.core.closed_loop.real_account import Correction, RealAccount, add_days
 from nodes.core.closed_loop.skipped_days import SkippedDays, find_skipped_days, find_uncovered_weekdays
 from nodes.core.closed_loop.statement_parts import Part, Statement
@@ -133,6 +138,7 @@ def plan_import(
     regrouped = [books.current(it) for it in recorded.transfers if it.id in other_ids and books.current(it) != it]
     if books.has_repeat and not books.faults:
         order = None
+    doubted = [news for news in books.news if news.unconfirmed_through or news.skipped_through]
     return Plan(
         transfers,
         regrouped,
@@ -141,7 +147,7 @@ def plan_import(
         [correction for correction in corrections.by_id.values() if correction not in recorded.corrections],
         [*missing.values()],
         books.skipped,
-        {credit.reference for news in books.news if news.unconfirmed_through for credit in news.credits} - {""},
+        {credit.reference for news in doubted for credit in news.credits} - {""},
         books.faults,
         check_dates(statement, today) or check_order(books.faults, order, statement.currency),
     )
@@ -245,6 +251,8 @@ class _Books:
         elif skipped:
             self.skipped.append(skipped)
         self._advance(part, entries, verdict, correction_id)
+        if skipped and self.account and skipped.last_date > self.account.skipped_through:
+            self.account = replace(self.account, skipped_through=skipped.last_date)
         unconfirmed_through = find_unconfirmed_through(part, self.corrections.by_id.values())
         if verdict.fault or skipped or any(find_uncovered_weekdays(it.since_date, part) for it in verdict.filled):
             unconfirmed_through = part.days[1]
@@ -342,7 +350,8 @@ class _Books:
         self._save(numbered.values())
         if new_credits := [it for it in numbered.values() if it.is_credit and it.id not in used]:
             part_ids = {transfer.id for transfer in numbered.values()}
-            self.news.append(NewCredits(new_credits, part_ids, part.days[1], unconfirmed_through))
+            skipped_through = find_skipped_through(part, self.account)
+            self.news.append(NewCredits(new_credits, part_ids, part.days[1], unconfirmed_through, skipped_through))
         return [numbered.get(index, entry) for index, entry in enumerate(entries)]
 
     def _save(self, transfers: Iterable[BankTransfer]) -> None:

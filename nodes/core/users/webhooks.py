@@ -61,6 +61,8 @@ class Truncation(Record, frozen=True):
     """The time of the recovery. Unlike the number, it differs from that of a truncation which was itself lost."""
     ends_at_us: int
     """The time up to which the recovered history is complete."""
+    has_lost_log: bool = False
+    """True if nothing shows what staff did after that time. A step back in time has read it, and has undone it."""
 
     def event_id(self, user: str) -> str:
         """Return the ID of the event that reports this truncation to a user's endpoints."""

@@ -49,6 +49,8 @@ class Play(History):
         """The day with which staff begin their first statement."""
         self._ordered, self._forged = set[str](), Counter[Key]()
         self._rejected: list[Payout] = []
+        self._forgotten_through = date.min
+        """The last day on which a part of the commit log was lost."""
         self._last_days: dict[int, date] = {}
         self._steps: dict[Callable[[], None], float] = {
             self._pay: 4,
@@ -340,6 +342,7 @@ class Play(History):
             key = after.rows[entry_id].entry.key
             if key.amount_minor > 0 and key.reference in MEMBERS:
                 must_wait = key in recalled or is_corrected or not after.rows[entry_id].is_counted
+                must_wait |= key.day <= self._forgotten_through
                 has_twin = any(it.entry.key[1:] == key[1:] and it.entry.key != key for it in after.rows.values())
                 if must_wait or not has_twin:
                     checks.require_equal(entry_id in listed, must_wait, f"whether {key} waits for staff")
@@ -486,6 +489,7 @@ class Play(History):
     def _lose_log_tail(self) -> None:
         """Keep the later transactions, which the banks know. Only the gateway knew which of them were cash."""
         self._cluster.lose_log_tail()
+        self._forgotten_through = self._today
         if self._model.credited_ids() - self._shipped.records.rows.keys():
             self._note("lost record of a credit")
         self._model.records, self._model.cash = self._shipped.records, self._shipped.cash

@@ -32,6 +32,7 @@ from nodes.core.closed_loop.bank_transfers import (
     state_of,
 )
 from nodes.core.closed_loop.batches import account_of
+from nodes.core.closed_loop.payout_evidence import day_of
 from nodes.core.closed_loop.real_account import RealAccount, add_days
 from nodes.core.closed_loop.statement_parts import Statement
 from nodes.core.closed_loop.statement_refusals import CorrectionOrder
@@ -339,13 +340,24 @@ async def match(
     }
     references = {transfer.reference for transfer in waiting.values() if transfer.reference}
     accounts = await _find_accounts(engine, assessment.statement.bank, references)
+    forgotten_through = await engine.query(_read_forgotten_through)
     for index, transfer in waiting.items():
         item = assessment.items[index]
         # Release 3.2 did not mark the transfers that it had listed for lack of an account.
         is_listed = transfer.is_listed or bool(item.stored and transfer.is_credit and not item.stored.account)
+        is_listed |= transfer.is_credit and transfer.booking_date <= forgotten_through
         matched = replace(transfer, account=accounts.get(transfer.reference, ""), is_listed=is_listed)
         assessment.items[index] = item.updated(matched, item.outcome)
     return assessment
+
+
+async def _read_forgotten_through(state: GatewayState) -> str:
+    """Return the day of the last recovery that has lost a part of the commit log, or an empty string.
+
+    Staff may have sent back any transfer up to that day, or have deposited it by hand, and no record says so.
+    """
+    times_us = [it.recovered_at_us for it in await state.store.tables.truncations() if it.has_lost_log]
+    return day_of(max(times_us), state.coordinator.time_zone) if times_us else ""
 
 
 async def match_import(

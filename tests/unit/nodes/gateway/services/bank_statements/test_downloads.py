@@ -80,6 +80,17 @@ async def test_a_day_that_may_be_skipped_is_named_and_hides_no_moved_entry(offic
     assert await upload(office, wednesday) == [State.POSSIBLE_DUPLICATE, State.CREDITED]
 
 
+@pytest.mark.parametrize(("reference", "state"), [("A1", State.POSSIBLE_DUPLICATE), ("A2", State.CREDITED)])
+async def test_a_day_that_may_be_skipped_hides_no_entry_that_has_moved_to_a_later_file(office, reference, state):
+    def top_up(day, bank_reference):
+        return camt.booking(day, "12", ALICE, camt.tag("Refs/AcctSvcrRef", bank_reference))
+
+    await upload(office, camt.file_of(top_up(MON, "A1")))
+    # On Tuesday, bob has sent 12, which takes the place of the moved entry in the balance.
+    await upload(office, camt.file_of(camt.booking(WED, "5", BOB), opening="12"))
+    assert await upload(office, camt.file_of(top_up("2026-12-10", reference), opening="17")) == [state]
+
+
 @pytest.mark.parametrize("order", [*permutations(range(3))], ids=str)
 async def test_daily_files_in_any_order_give_each_member_her_money_once(office, order):
     days = (MON, "100", "0"), (TUE, "50", "100"), (WED, "20", "150")
