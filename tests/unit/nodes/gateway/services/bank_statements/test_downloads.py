@@ -113,7 +113,8 @@ async def test_a_top_up_that_was_recalled_before_the_start_is_shown_as_taken_bac
         office, camt.file_of(camt.booking(TUE, "-50", ALICE, camt.tag("RtrInf/Rsn/Cd", "FOCR")), opening="50")
     )
     await upload(office, camt.file_of(camt.booking(MON, "50", ALICE)))
-    assert [found.state for found in await office.unmatched()] == [State.REVERSED]
+    # Staff may have deposited that top-up by hand, so its reversal stays listed too.
+    assert [found.state for found in await office.unmatched()] == [State.REVERSED, State.REVERSAL]
 
 
 def batch(amount, direction, *parts):
