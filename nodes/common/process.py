@@ -19,7 +19,6 @@ import errno
 import gc
 import itertools
 import os
-import re
 import resource
 import signal
 import threading
@@ -36,6 +35,7 @@ import uvloop
 from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S
 from interbank.names import is_address
 from interbank.tls import TlsFiles
+from nodes.common.durations import parse_duration
 from nodes.common.errors import ConfigError, DiskError, RecoveryNeeded, TransientError
 from nodes.common.exit_reason import exit_reason_option, report_exit
 from nodes.common.location import Location, PostgresLocation, parse_database
@@ -47,10 +47,8 @@ EXIT_CRASHED = 70
 EXIT_TEMPFAIL = 75
 EXIT_CONFIG = 78
 
-_DURATION = re.compile(r"(?P<number>[0-9]+(\.[0-9]+)?)(?P<unit>ms|s|m)")
 _DURATION_MIN_S = 0.001
 _DURATION_MAX_S = 24 * 60 * 60.0
-_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0}
 _DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS)
 _GC_THRESHOLDS = 100_000, 20, 50
 """Payments create no reference cycles, but so many objects that the defaults cost a sixth of the CPU time."""
@@ -62,17 +60,11 @@ _diagnosers: list[Callable[[Exception], RecoveryNeeded | None]] = []
 _Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 
-def parse_duration(text: str) -> float:
-    """Convert a duration such as ``500ms``, ``2s`` or ``1m`` to seconds.
-
-    Raises ValueError if the text is malformed, or if the duration is not between 1 ms and one day.
-    """
-    match = _DURATION.fullmatch(text)
-    if match is None:
-        raise ValueError(f"{text!r} is not a duration; use a number and a unit, such as 500ms, 2s or 1m")
-    duration_s = float(match["number"]) * _SECONDS[match["unit"]]
+def parse_duration_option(text: str) -> float:
+    """Return the value of a node's option in seconds. Raises ValueError unless it is from 1 ms to one day."""
+    duration_s = parse_duration(text)
     if not _DURATION_MIN_S <= duration_s <= _DURATION_MAX_S:
-        raise ValueError(f"{text!r} is out of range; the duration must be between 1ms and 1440m")
+        raise ValueError(f"{text!r} is out of range; the duration must be between 1ms and 24h")
     return duration_s
 
 
@@ -241,7 +233,7 @@ process_options = combine_options(
     exit_reason_option,
     click.option(
         "--max-clock-offset",
-        type=parse_duration,
+        type=parse_duration_option,
         metavar="DURATION",
         default=f"{MAX_OFFSET_DEFAULT_S}s",
         show_default=True,
@@ -257,7 +249,7 @@ process_options = combine_options(
 )
 payment_timeout_option = click.option(
     "--payment-timeout",
-    type=parse_duration,
+    type=parse_duration_option,
     metavar="DURATION",
     default=f"{DEFAULT_PAYMENT_TIMEOUT_S:g}s",
     show_default=True,
@@ -299,7 +291,7 @@ node_options = combine_options(
     ),
     click.option(
         "--lease-duration",
-        type=parse_duration,
+        type=parse_duration_option,
         metavar="DURATION",
         default="1.5s",
         show_default=True,

@@ -9,7 +9,13 @@ import click
 
 from interbank.money import normalize_currency
 from interbank.names import normalize_bank, parse_time_zone, split_address
-from nodes.common.process import FILE, combine_options, parse_address, parse_duration, payment_timeout_option
+from nodes.common.process import (
+    FILE,
+    combine_options,
+    parse_address,
+    parse_duration_option,
+    payment_timeout_option,
+)
 from nodes.core.clocks import IDLE_TIMEOUT_DEFAULT_S
 from nodes.core.process_names import GATEWAY
 from nodes.http_server.server import WebOptions, web_options
@@ -247,7 +253,7 @@ console_options = combine_options(
     ),
     click.option(
         "--idle-timeout",
-        type=parse_duration,
+        type=parse_duration_option,
         metavar="DURATION",
         show_default=True,
         default=f"{IDLE_TIMEOUT_DEFAULT_S:g}s",

@@ -22,12 +22,12 @@ from interbank.names import (
     parse_transaction_id,
 )
 from interbank.sanitize import decode_text
+from nodes.common.durations import parse_duration
 from nodes.common.errors import CommandError, ConfigError
 from nodes.common.local_time import set_zone
 from orchestrator.config.paths import CONFIG_NAME, ClusterFolder, find_config, has_content
 from orchestrator.config.time_zone import read_time_zone
 from orchestrator.install import layout
-from orchestrator.output.formats import parse_duration
 from orchestrator.supervisor import unit
 
 _SUMMARY_MAX = 1000

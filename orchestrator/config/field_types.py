@@ -23,11 +23,11 @@ from interbank.names import (
     normalize_bank,
     split_address,
 )
+from nodes.common.durations import parse_duration
 from nodes.common.location import parse_postgres_url
 from nodes.core.closed_loop.sepa import PAIN_VERSIONS
 from nodes.core.process_names import API, CONSOLE, CUSTOMER_CONSOLE
 from nodes.core.users.providers import DISCOVERY_RULE, is_endpoint
-from orchestrator.output.formats import parse_duration
 
 URL_FILE_PARAMETERS = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
 """The parameters of a PostgreSQL URL whose values are paths."""

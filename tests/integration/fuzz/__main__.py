@@ -11,7 +11,7 @@ import time
 
 import click
 
-from nodes.common.process import parse_duration
+from nodes.common.process import parse_duration_option
 from tests.integration.fuzz.targets import Finding, Target, all_targets
 
 
@@ -31,7 +31,7 @@ async def fuzz(target: Target, rng: random.Random, *, for_s: float = float("inf"
 @click.option(
     "--for",
     "for_s",
-    type=parse_duration,
+    type=parse_duration_option,
     metavar="DURATION",
     default="60s",
     help="The total duration of the run, such as 30s or 5m, which is divided equally among the targets. The"

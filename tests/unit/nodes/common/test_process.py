@@ -21,7 +21,7 @@ from nodes.common.process import (
     EXIT_RECOVER,
     EXIT_TEMPFAIL,
     node_options,
-    parse_duration,
+    parse_duration_option,
     run_node,
 )
 from nodes.storage.errors import DamagedPage, DatabaseError, DatabaseInUse
@@ -29,15 +29,15 @@ from nodes.storage.errors import DamagedPage, DatabaseError, DatabaseInUse
 
 @pytest.mark.parametrize(("text", "seconds"), [("500ms", 0.5), ("2s", 2.0), ("1.5s", 1.5), ("1m", 60.0)])
 def test_a_duration_needs_a_unit(text, seconds):
-    assert parse_duration(text) == seconds
+    assert parse_duration_option(text) == seconds
 
 
 @pytest.mark.parametrize(
-    "text", ["", "2", "s", "-1s", "1h", "1e9s", "0s", "0.1ms", "1441m", "9" * 400 + "s", "\u0662s"]
+    "text", ["", "2", "s", "-1s", "25h", "1e9s", "0s", "0.1ms", "1441m", "9" * 400 + "s", "\u0662s"]
 )
 def test_an_invalid_duration_is_rejected_with_an_example(text):
-    with pytest.raises(ValueError, match=r"such as 500ms, 2s or 1m|between 1ms and 1440m"):
-        parse_duration(text)
+    with pytest.raises(ValueError, match=r"write 500ms|between 1ms and 24h|too long"):
+        parse_duration_option(text)
 
 
 def test_an_invalid_option_is_named():

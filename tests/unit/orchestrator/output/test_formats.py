@@ -1,6 +1,4 @@
-import pytest
-
-from orchestrator.output.formats import parse_duration, pluralize, summarize_names
+from orchestrator.output.formats import pluralize, summarize_names
 
 
 def test_a_count_agrees_with_its_noun():
@@ -11,9 +9,3 @@ def test_a_long_list_of_names_is_summarized():
     names = ["gateway", *(f"BANK{number}" for number in range(40))]
     assert summarize_names(names) == "gateway, BANK0 and 39 more"
     assert summarize_names(names[:4]) == "gateway, BANK0, BANK1, BANK2"
-
-
-def test_a_duration_needs_a_unit():
-    assert [parse_duration(text) for text in ("500ms", "1.5m")] == [0.5, 90]
-    with pytest.raises(ValueError, match="write 500ms"):
-        parse_duration("5")
