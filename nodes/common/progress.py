@@ -1,46 +1,74 @@
-"""Shows the progress of a long-running command on stderr, with an estimate of the remaining time.
+"""Shows on stderr what a long-running command is doing. Nothing is printed for work that finishes quickly.
 
-On a terminal, a single line is updated in place. If stderr is a file or a pipe, a new line is written every few
-seconds, so that the log of a nightly job stays readable. Nothing is printed for work that finishes quickly.
+On a terminal, the rich library redraws a single line, and it is imported only in that case. If stderr is a file or
+a pipe, each new message is a line of plain text. Text is never interpreted as markup or as escape sequences.
 """
 
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import suppress
-from typing import Self, TypeVar
+from typing import TYPE_CHECKING, Self, TypeVar
+
+from interbank.sanitize import escape_unprintable
+
+if TYPE_CHECKING:
+    import rich.progress
 
 Page = TypeVar("Page", bound=Sized)
 
-_DELAY_S = 2.0
+_MESSAGE_DELAY_S = 1.0
+_FIRST_ESTIMATE_S = 2.0
 _TERMINAL_INTERVAL_S = 0.25
 _LOG_INTERVAL_S = 10.0
-_ERASE_LINE = "\r\x1b[K"
+"""The time between two estimates, which keeps the log of a nightly job readable."""
 
 
 class Progress:
-    """Reports the progress of one stage of a command.
+    """A context manager that reports the progress of one stage of a command.
 
-    Use it as a context manager, as in ``with Progress("auditing", count) as progress``. ``total`` is the amount of
-    work in any unit, and may be an estimate. Pass 0 if the amount is unknown, in which case only the elapsed time
-    is shown.
+    Either give it a ``label`` and call `advance`, which estimates the remaining time, or word each message
+    yourself and call `update`. ``total`` is the amount of work in any unit. It may be an estimate, and is 0 if
+    the amount is unknown.
     """
 
-    def __init__(self, label: str, total: int = 0, now_s: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, label: str = "", total: int = 0, now_s: Callable[[], float] = time.monotonic) -> None:
         self._label, self._total, self._now_s = label, total, now_s
         self._done = 0
         self._started_s = now_s()
         self._first: tuple[float, int] | None = None
         """The time and the amount of the first finished work. A slow start must not distort the estimate."""
-        self._due_s = self._started_s + _DELAY_S
-        self._is_on_screen = False
+        self._due_s = self._started_s + _FIRST_ESTIMATE_S
+        self._message = self._printed = ""
+        self._display: rich.progress.Progress | None = None
+        self._timer: threading.Timer | None = None
+        self._lock = threading.Lock()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._is_on_screen:
-            _write(_ERASE_LINE)
+        if self._timer:
+            self._timer.cancel()
+        with self._lock, suppress(OSError):
+            self._message = ""
+            if self._display:
+                self._display.stop()
+
+    def update(self, message: str, done: int | None = None) -> None:
+        """Replace the message, and set the amount of work that is ``done``."""
+        self._message = message
+        if done is not None:
+            self._done = done
+        delay_s = self._started_s + _MESSAGE_DELAY_S - self._now_s()
+        if delay_s <= 0:
+            self._draw()
+        elif self._timer is None:
+            # The next update may be far off, so a timer shows the current message when the delay ends.
+            self._timer = threading.Timer(delay_s, self._draw)
+            self._timer.daemon = True
+            self._timer.start()
 
     def advance(self, amount: int = 0) -> None:
         """Add finished work, in the unit of ``total``. Call it for each page rather than for each record."""
@@ -50,10 +78,10 @@ class Progress:
             self._first = now_s, self._done
         if now_s < self._due_s:
             return
-        line = self._describe(now_s)
-        self._is_on_screen = sys.stderr.isatty()
-        self._due_s = now_s + (_TERMINAL_INTERVAL_S if self._is_on_screen else _LOG_INTERVAL_S)
-        _write(_ERASE_LINE + line if self._is_on_screen else f"{line}\n")
+        self._due_s = now_s + (_TERMINAL_INTERVAL_S if sys.stderr.isatty() else _LOG_INTERVAL_S)
+        self._message = self._describe(now_s)
+        self._printed = ""  # An estimate that has not changed still shows that the job is alive.
+        self._draw()
 
     def track(self, pages: Iterable[Page]) -> Iterator[Page]:
         """Yield ``pages``, and advance by the length of each page once the caller has processed it."""
@@ -68,6 +96,41 @@ class Progress:
         remaining_s = (now_s - first_s) * (self._total - self._done) / (self._done - first_done)
         return f"{self._label}: {100 * self._done // self._total} %, about {_format_time(remaining_s)} left"
 
+    def _draw(self) -> None:
+        with self._lock, suppress(OSError):  # A closed terminal must not abort a backup.
+            message = escape_unprintable(self._message)
+            if not message:
+                return
+            if sys.stderr.isatty():
+                display = self._display = self._display or self._start_display()
+                display.update(display.task_ids[0], description=message, completed=self._done, refresh=True)
+            elif message != self._printed:
+                self._printed = message
+                sys.stderr.write(f"{message}\n")
+                sys.stderr.flush()
+
+    def _start_display(self) -> "rich.progress.Progress":
+        from rich import progress  # noqa: PLC0415
+        from rich.console import Console  # noqa: PLC0415
+
+        columns: list[progress.ProgressColumn] = []
+        if self._total:
+            columns.append(progress.BarColumn(20))
+        if self._total and not self._label:  # An estimate has a percentage instead, because its unit is arbitrary.
+            columns.append(progress.MofNCompleteColumn())
+        display = progress.Progress(
+            *columns,
+            progress.TextColumn("{task.description}", markup=False),
+            console=Console(stderr=True),
+            auto_refresh=False,
+            transient=True,
+            redirect_stdout=False,
+            redirect_stderr=False,
+        )
+        display.add_task("", total=self._total or None)
+        display.start()
+        return display
+
 
 def _format_time(duration_s: float) -> str:
     minutes, seconds = divmod(max(round(duration_s), 1), 60)
@@ -75,9 +138,3 @@ def _format_time(duration_s: float) -> str:
     if hours:
         return f"{hours} h {minutes} min"
     return f"{minutes} min {seconds} s" if minutes else f"{seconds} s"
-
-
-def _write(text: str) -> None:
-    with suppress(OSError):  # A closed terminal must not abort a backup.
-        sys.stderr.write(text)
-        sys.stderr.flush()

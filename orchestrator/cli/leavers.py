@@ -10,10 +10,11 @@ import click
 
 from interbank.money import format_money
 from nodes.common.errors import CommandError
+from nodes.common.progress import Progress
 from orchestrator.cli.money.funding_files import ask
 from orchestrator.cli.options import by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.output.console import Progress, print_result, render_table
+from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import DECLINED, OK
 
 _MEMBERS_PER_CALL = 100
@@ -80,7 +81,7 @@ def user_leave(
         if ready and not options["yes"]:
             ask(f"Let {len(ready):,} of {len(rows):,} leave, and withdraw {money(sum(amounts.values()))}?")
         why = {"actor": options["actor"], "reason": options["reason"], "idempotency_key": uuid4().hex}
-        with Progress(len(ready)) as progress:
+        with Progress(total=len(ready)) as progress:
             for start in range(0, len(ready), _MEMBERS_PER_CALL):
                 progress.update(f"{start:,} of {len(ready):,} members are done", start)
                 leavers = [row.leaver for row in ready[start : start + _MEMBERS_PER_CALL]]

@@ -10,17 +10,12 @@ import shutil
 import sys
 import tempfile
 import textwrap
-import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Self
 
 import click
 
 from interbank.sanitize import escape_unprintable
-
-if TYPE_CHECKING:
-    import rich.progress
 
 _GAP = 2
 _INDENT = "    "
@@ -183,74 +178,3 @@ def fit_terminal(lines: Iterable[str]) -> list[str]:
                 line.lstrip(" "), width, initial_indent=first, subsequent_indent=_INDENT, break_on_hyphens=False
             )
     return fitted
-
-
-class Progress:
-    """A context manager that shows on stderr what a command is waiting for, after ``delay_s`` seconds.
-
-    On a terminal, it redraws a single line, which includes a progress bar if the ``total`` number of steps is
-    known. If stderr is a pipe, it prints one line for each new message.
-    """
-
-    def __init__(self, total: int | None = None, *, delay_s: float = 1.0) -> None:
-        self._total = total
-        self._completed = 0
-        self._message = self._printed = ""
-        self._is_delayed = True
-        self._display: rich.progress.Progress | None = None
-        self._lock = threading.Lock()
-        # The next update may be far off, so a timer shows the current message when the delay ends.
-        self._timer = threading.Timer(delay_s, self._end_delay)
-        self._timer.daemon = True
-        self._timer.start()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._timer.cancel()
-        with self._lock:
-            self._message = ""
-            if self._display is not None:
-                self._display.stop()
-
-    def update(self, message: str, completed: int | None = None) -> None:
-        """Replace the message, and set the number of ``completed`` steps."""
-        with self._lock:
-            self._message = escape_unprintable(message)
-            if completed is not None:
-                self._completed = completed
-            self._draw()
-
-    def _end_delay(self) -> None:
-        with self._lock:
-            self._is_delayed = False
-            self._draw()
-
-    def _draw(self) -> None:
-        if self._is_delayed or not self._message:
-            return
-        if sys.stderr.isatty():
-            display = self._display = self._display or self._start_display()
-            display.update(display.task_ids[0], description=self._message, completed=self._completed, refresh=True)
-        elif self._message != self._printed:
-            self._printed = self._message
-            click.echo(self._message, err=True)
-
-    def _start_display(self) -> "rich.progress.Progress":
-        from rich import progress
-        from rich.console import Console
-
-        bar = [progress.BarColumn(20), progress.MofNCompleteColumn()] if self._total else []
-        display = progress.Progress(
-            *bar,
-            progress.TextColumn("{task.description}", markup=False),
-            console=Console(stderr=True),
-            auto_refresh=False,
-            transient=True,
-            redirect_stdout=False,
-            redirect_stderr=False,
-        )
-        display.add_task("", total=self._total)
-        display.start()
-        return display

@@ -14,7 +14,7 @@ from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
-from orchestrator.output.console import Progress
+from nodes.common.progress import Progress
 from orchestrator.output.errors import DECLINED, FAILED, OK, OUTCOME_UNKNOWN
 from orchestrator.output.formats import pluralize
 from orchestrator.shell.parser import PayFile
@@ -75,7 +75,7 @@ def pay_file(session: ShellSession, command: PayFile, prompt: Callable[[str], st
 
 def _pay(session: ShellSession, file: PaymentFile, report: Path, *, force: bool) -> tuple[Output, int]:
     try:
-        with Progress(file.count) as bar:
+        with Progress(total=file.count) as bar:
             bar.update("Paying")
             result = session.pay_file(file, force=force, progress=lambda done, _: bar.update("Paying", done))
         is_written = _write_report(report, result.report())

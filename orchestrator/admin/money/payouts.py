@@ -17,12 +17,13 @@ from interbank.money import format_money
 from interbank.v1 import payout_pb2 as pb
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
+from nodes.common.progress import Progress
 from nodes.core.closed_loop.payouts import LeftOut, Note
 from nodes.presentation import payout_spreadsheet
 from nodes.presentation.payouts import LEFT_OUT_TEXTS, NOTE_TEXTS, PENDING_TEXT, describe_hold
 from orchestrator.admin.client import AdminClient
 from orchestrator.admin.registry.users import confirm
-from orchestrator.output.console import Progress, render_table
+from orchestrator.output.console import render_table
 
 PAYOUT_TIMEOUT_S = 900.0
 """For a call in which the gateway moves the money of up to 5,000 accounts, and lets payments go first."""
@@ -65,7 +66,8 @@ def find_unfinished(gateway: AdminClient, bank: str, window: int) -> pb.PayoutRu
 
 def finish(gateway: AdminClient, run: pb.PayoutRun, actor: str, confirmation: str = "") -> pb.PayoutRun:
     """Start or continue a run, show its progress, and return it when it is sealed. Raises `ClientError`."""
-    with Progress(total := count(run)) as progress:
+    total = count(run)
+    with Progress(total=total) as progress:
         progress.update("withdrawing the money")
         thread = ThreadPoolExecutor(1)
         request = pb.StartPayoutRunRequest(run_id=run.id, actor=actor, recovery_confirmation=confirmation)

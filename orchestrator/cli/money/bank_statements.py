@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import click
 
 from interbank.money import format_amount, format_money, parse_amount
+from nodes.common.progress import Progress
 from orchestrator.cli.money.funding_files import ask
 from orchestrator.cli.options import by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.output.console import Progress, print_result
+from orchestrator.output.console import print_result
 from orchestrator.output.errors import DECLINED, FAILED, OK
 
 if TYPE_CHECKING:
@@ -189,7 +190,7 @@ def _import(
     from nodes.bank_statements.transfers import group_transfers
     from orchestrator.admin.registry.users import confirm
 
-    with Progress(count) as progress, ThreadPoolExecutor(1) as thread:
+    with Progress(total=count) as progress, ThreadPoolExecutor(1) as thread:
         progress.update("importing the statement")
         call = thread.submit(confirm, lambda: gateway.call(request, deadlines.slow_call_s))
         while wait([call], _PROGRESS_INTERVAL_S).not_done:

@@ -9,12 +9,13 @@ import click
 
 from interbank.money import format_money
 from interbank.names import payment_id_from_key
+from nodes.common.progress import Progress
 from nodes.core.closed_loop.batches import describe_largest
 from nodes.core.models import Kind, Reason
 from nodes.presentation.declines import explain_decline
 from orchestrator.cli.options import by_option, folder_option, ignore_column_option, output_option
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.output.console import Progress, print_result
+from orchestrator.output.console import print_result
 from orchestrator.output.errors import DECLINED, OK
 
 if TYPE_CHECKING:
@@ -111,7 +112,8 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
                 return
             if not yes:
                 ask(f"{verb.capitalize()} {_total([row.amount_minor for row in plan.rows], config.currency)}?")
-            with Progress(count := len(plan.rows)) as progress:
+            count = len(plan.rows)
+            with Progress(total=count) as progress:
 
                 def show(done: int) -> None:
                     # A pipe receives a line for each new message.

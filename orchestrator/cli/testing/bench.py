@@ -11,6 +11,7 @@ import click
 
 from interbank.names import fold_user
 from nodes.common.errors import CommandError
+from nodes.common.progress import Progress
 from nodes.common.waiting import TIMEOUT_S
 from orchestrator.cli.options import (
     FILE,
@@ -23,7 +24,7 @@ from orchestrator.cli.options import (
     scratch_option,
 )
 from orchestrator.config.paths import ClusterFolder
-from orchestrator.output.console import Progress, render_table
+from orchestrator.output.console import render_table
 from orchestrator.output.errors import FAILED, OK
 
 _LOADS_HERE = ("one", "unary", "callers", "batch")
@@ -216,7 +217,7 @@ def bench(
 
     results: list[benchmark.BenchResult] = []
     try:
-        with Progress(len(loads)) as progress:
+        with Progress(total=len(loads)) as progress:
 
             def show_stage(stage: str) -> None:
                 progress.update(f"{loads[len(results)].title}: {stage}", len(results))

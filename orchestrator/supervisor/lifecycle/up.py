@@ -21,6 +21,7 @@ from nodes.common.errors import CommandError, ConfigError
 from nodes.common.failpoints import failpoint
 from nodes.common.files import atomic_write
 from nodes.common.lock import cluster_lock, is_held, owner_pid
+from nodes.common.progress import Progress
 from nodes.common.waiting import backoff_s
 from nodes.control.client import (
     Nodes,
@@ -43,7 +44,6 @@ from orchestrator.config.ports import BindError, bind_error, reserve_port
 from orchestrator.config.safeguards import refuse_test_settings
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_users
-from orchestrator.output.console import Progress
 from orchestrator.output.formats import summarize_names
 from orchestrator.pki.authority import diagnose_authority, explain_unusable_authority
 from orchestrator.pki.certificates import (

@@ -1,10 +1,13 @@
 """Tests what a long command prints about its progress."""
 
+import errno
+import io
 import sys
 
 import pytest
 
 from nodes.common.progress import Progress
+from tests.support.timing import wait_until
 
 
 def work(total: int, times_s: list[float]) -> None:
@@ -40,9 +43,55 @@ def test_a_slow_start_does_not_distort_the_estimate(capsys: pytest.CaptureFixtur
     assert capsys.readouterr().err == "copying: 1 min 40 s so far\ncopying: 50 %, about 20 s left\n"
 
 
-def test_a_terminal_is_left_without_the_line(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+def test_the_latest_message_is_shown_once_the_delay_has_passed(capsys):
+    with Progress(now_s=iter([0, 0.99, 2, 3]).__next__) as progress:
+        progress.update("starting")
+        shown = []
+        wait_until(lambda: shown.append(capsys.readouterr().err) or "".join(shown) == "starting\n", "shown")
+        progress.update("starting")
+        progress.update("measuring\x1b[2J")
+    assert capsys.readouterr().err == "measuring\\x1b[2J\n"
+
+
+def test_a_short_wait_shows_no_message(capsys):
+    with Progress(now_s=iter([0, -30]).__next__) as progress:
+        progress.update("starting")
+    assert capsys.readouterr().err == ""
+
+
+@pytest.fixture
+def open_terminal(monkeypatch):
+    def open_terminal():
+        terminal = io.StringIO()
+        terminal.isatty = lambda: True
+        monkeypatch.setattr(sys, "stderr", terminal)
+        monkeypatch.setenv("TERM", "xterm")
+        monkeypatch.setenv("NO_COLOR", "1")
+        return terminal
+
+    return open_terminal
+
+
+def test_a_terminal_gets_a_bar_with_the_count_and_the_literal_message(open_terminal):
+    terminal = open_terminal()
+    with Progress(total=4, now_s=iter([0, 2]).__next__) as progress:
+        progress.update("[bold]HDFC :smile:", 3)
+    assert "3/4 [bold]HDFC :smile:" in terminal.getvalue()
+
+
+def test_a_terminal_is_left_without_the_line(open_terminal):
+    terminal = open_terminal()
     work(4, [1, 3])
-    assert capsys.readouterr().err == "\r\x1b[Kcopying: 50 %, about 4 s left\r\x1b[K"
+    assert "copying: 50 %, about 4 s left" in terminal.getvalue()
+    assert terminal.getvalue().endswith("\x1b[2K")
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_a_closed_terminal_or_pipe_does_not_abort_the_work(open_terminal, is_terminal):
+    def write(_):
+        raise OSError(errno.EIO if is_terminal else errno.EPIPE, "closed")
+
+    stream = open_terminal()
+    stream.write, stream.isatty = write, lambda: is_terminal
+    with Progress("copying", 3, iter([0, 10, 20, 30]).__next__) as progress:
+        assert list(progress.track("abc")) == ["a", "b", "c"]

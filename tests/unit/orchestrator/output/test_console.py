@@ -4,8 +4,7 @@ import sys
 import click
 import pytest
 
-from orchestrator.output.console import Progress, render_table
-from tests.support.timing import wait_until
+from orchestrator.output.console import render_table
 
 HEADER = ("PAYEE", "AMOUNT", "MEMO")
 
@@ -54,27 +53,3 @@ def test_a_long_memo_is_complete_and_cannot_pass_for_a_row(render_on_terminal, c
     assert all(line.startswith("    ") for line in continued if line)
     assert all(len(line) + line.count("語") <= columns for line in lines)
     assert "".join("".join(lines).split()).endswith(f".{filler.strip() * 100}eve999")
-
-
-def test_progress_shows_the_latest_message_once_the_delay_has_passed(capsys):
-    with Progress(delay_s=0.01) as progress:
-        progress.update("starting")
-        shown = []
-        wait_until(lambda: shown.append(capsys.readouterr().err) or "".join(shown) == "starting\n", "shown")
-        progress.update("starting")
-        progress.update("measuring")
-    assert capsys.readouterr().err == "measuring\n"
-
-
-def test_a_short_wait_shows_no_progress(capsys):
-    with Progress(delay_s=30) as progress:
-        progress.update("starting")
-    assert capsys.readouterr().err == ""
-
-
-def test_a_terminal_gets_a_progress_bar(monkeypatch):
-    monkeypatch.setattr(sys, "stderr", terminal := Tty())
-    monkeypatch.setenv("TERM", "xterm")
-    with Progress(total=4, delay_s=0) as progress:
-        progress.update("[bold]HDFC", completed=3)
-        wait_until(lambda: "3/4 [bold]HDFC" in click.unstyle(terminal.getvalue()), "the bar")
