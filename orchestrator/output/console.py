@@ -1,7 +1,9 @@
-"""Printing of tables, progress messages and results.
+"""Printing of tables and results.
 
-On a terminal, tables and progress are drawn with the rich library, which is imported only in that case. Output to
-a pipe is plain text, with one row per line. Text is never interpreted as markup or as escape sequences.
+Every table passes through `stream_table`. Output to a pipe is plain text, with one row per line. On a terminal,
+the rich library measures, wraps and styles the text, and it is imported only in that case. Its class `Table` is
+not used, because it keeps all rows in memory and is many times slower. Text is never interpreted as markup or as
+escape sequences.
 """
 
 import json
@@ -10,8 +12,7 @@ import shutil
 import sys
 import tempfile
 import textwrap
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import chain, islice
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import click
 
@@ -21,8 +22,7 @@ _GAP = 2
 _INDENT = "    "
 _NUMBER = re.compile(r"[+-]?([^\w\s]|[A-Z]{3} )?[0-9,]+(\.[0-9]+)?(%| [a-zA-Z]{1,2})?")
 """Also matches an amount, and a number with its unit."""
-_RICH_ROWS_MAX = 500
-"""rich takes about a millisecond per row, so longer tables are plain."""
+_IN_MEMORY_MAX_BYTES = 1024**2
 _LAST_COLUMN_MIN = 16
 _ELLIPSIS = "..."
 
@@ -35,31 +35,100 @@ def print_result(output: str, message: str, **fields: object) -> None:
         click.echo(message, err=True)
 
 
-def render_table(rows: Sequence[Sequence[str]]) -> list[str]:
-    """Return the lines of a table for stdout, to be printed with `click.echo`.
+def render_table(rows: Iterable[Sequence[str]]) -> list[str]:
+    """Return all the lines of `stream_table`."""
+    return list(stream_table(rows))
+
+
+def stream_table(rows: Iterable[Sequence[str]]) -> Iterator[str]:
+    """Yield the lines of a table for stdout, to be printed with `click.echo`.
 
     A first row in capitals is the header. Columns of numbers are aligned to the right. Free text, such as a memo,
     belongs in the last column: on a terminal it wraps within that column, and nothing is ever truncated.
+    The rows of a long table wait in a temporary file until the widths of the columns are known.
     """
-    rows = [[escape_unprintable(cell) for cell in row] for row in rows]
-    columns = list(zip(*rows, strict=True))
-    widths = [max(map(len, column)) for column in columns]
-    numeric = [_is_numeric(column) for column in columns]
-    if sys.stdout.isatty() and 0 < len(rows) <= _RICH_ROWS_MAX:
-        remaining = shutil.get_terminal_size().columns - sum(width + _GAP for width in widths[:-1]) - _GAP
-        if remaining >= min(widths[-1], _LAST_COLUMN_MIN):
-            return fit_terminal(_render_with_rich(rows, numeric))
-    return fit_terminal(_align(row, widths, numeric) for row in rows)
+    is_terminal = sys.stdout.isatty()
+    columns = _Columns(_count_cells if is_terminal else len)
+    with tempfile.SpooledTemporaryFile(_IN_MEMORY_MAX_BYTES) as spool:
+        for row in rows:
+            cells = [escape_unprintable(cell) for cell in row]
+            columns.widen(cells)
+            spool.write("\t".join(cells).encode() + b"\n")  # An escaped cell contains neither separator.
+        spool.seek(0)
+        padded = (columns.pad(line[:-1].decode().split("\t")) for line in spool)
+        yield from _draw_on_terminal(padded, columns.widths) if is_terminal else map(_join, padded)
+
+
+class _Columns:
+    """The width and the alignment of each column, as far as the rows have been seen."""
+
+    def __init__(self, measure: Callable[[str], int]) -> None:
+        self._measure = measure
+        self.widths: list[int] = []
+        self._is_numeric: dict[int, bool] = {}
+        """Has an entry for each column that has a value below the first row."""
+
+    def widen(self, row: Sequence[str]) -> None:
+        widths = [self._measure(cell) for cell in row]
+        if not self.widths:
+            self.widths = widths
+            return
+        self.widths = [max(pair) for pair in zip(self.widths, widths, strict=True)]
+        for column, cell in enumerate(row):
+            if cell not in ("", "-") and self._is_numeric.get(column, True):
+                self._is_numeric[column] = bool(_NUMBER.fullmatch(cell))
+
+    def pad(self, row: Sequence[str]) -> list[str]:
+        cells = []
+        for column, cell in enumerate(row):
+            padding = " " * (self.widths[column] - self._measure(cell))
+            cells.append(padding + cell if self._is_numeric.get(column) else cell + padding)
+        return cells
+
+
+def _join(cells: Sequence[str]) -> str:
+    return (" " * _GAP).join(cells).rstrip()
+
+
+def _draw_on_terminal(padded_rows: Iterable[Sequence[str]], widths: Sequence[int]) -> Iterator[str]:
+    from rich.console import Console
+    from rich.text import Text
+
+    console, terminal_width = Console(), shutil.get_terminal_size().columns
+    indent = sum(width + _GAP for width in widths[:-1])
+    room = terminal_width - indent - _GAP  # The margin is for currency symbols, which `fit_terminal` counts twice.
+    can_wrap_in_column = indent >= len(_INDENT) and room >= _LAST_COLUMN_MIN
+    for number, cells in enumerate(padded_rows):
+        lines = [_join(cells)]
+        if _count_safely(lines[0]) > terminal_width:
+            if can_wrap_in_column:
+                first, *rest = Text(cells[-1].rstrip()).wrap(console, room, overflow="fold")
+                lines = [_join([*cells[:-1], first.plain])]
+                lines += [(" " * indent + part.plain).rstrip() for part in rest]
+            lines = fit_terminal(lines)
+        if number == 0 and "".join(cells).isupper() and console.color_system:
+            lines = [click.style(line, bold=True) for line in lines]
+        yield from lines
+
+
+def _count_cells(text: str) -> int:
+    """Return the width of ``text`` on a terminal, where a Chinese character takes two cells and an accent none."""
+    if text.isascii():
+        return len(text)
+    from rich.cells import cell_len
+
+    return cell_len(text)
 
 
 def fits_terminal(rows: Sequence[Sequence[str]]) -> bool:
     """Return whether `render_table` needs only one line for each row, as it always does in a pipe."""
-    needed = sum(width + _GAP for width in _safe_widths(rows))
-    return not sys.stdout.isatty() or needed <= shutil.get_terminal_size().columns
+    if not sys.stdout.isatty():
+        return True
+    return sum(width + _GAP for width in _safe_widths(rows)) <= shutil.get_terminal_size().columns
 
 
-def render_shortened_table(rows: Sequence[Sequence[str]], shares: Mapping[str, int]) -> list[str]:
-    """Return a table whose cells are cut so that each row fits one line of the terminal.
+def shorten_cells(rows: Sequence[Sequence[str]], shares: Mapping[str, int]) -> list[Sequence[str]]:
+    """Return the rows of a table with their cells cut, so that each row fits one line of the terminal.
 
     ``shares`` maps the titles of the columns that may be cut to their relative shares of the space. No column
     becomes narrower than its title, so the rows still wrap in a very narrow terminal.
@@ -70,8 +139,7 @@ def render_shortened_table(rows: Sequence[Sequence[str]], shares: Mapping[str, i
             widths[max(cuttable, key=lambda at: widths[at] / shares[titles[at]])] -= 1
     cells = [[escape_unprintable(cell) for cell in row] for row in rows]
     columns = [_cut(column, width) for column, width in zip(zip(*cells, strict=True), widths, strict=True)]
-    widths, numeric = [max(map(len, column)) for column in columns], [*map(_is_numeric, columns)]
-    return fit_terminal(_align(row, widths, numeric) for row in zip(*columns, strict=True))
+    return list(zip(*columns, strict=True))
 
 
 def _safe_widths(rows: Sequence[Sequence[str]]) -> list[int]:
@@ -80,7 +148,12 @@ def _safe_widths(rows: Sequence[Sequence[str]]) -> list[int]:
 
 def _safe_width(column: Sequence[str]) -> int:
     """Return the width of a padded column as `fit_terminal` counts it."""
-    return max(map(len, column)) + max(map(_count_non_ascii, column))
+    return max(map(_count_cells, column)) + max(_count_safely(cell) - _count_cells(cell) for cell in column)
+
+
+def _count_safely(text: str) -> int:
+    """Return the width of ``text`` as `fit_terminal` counts it."""
+    return len(text) + _count_non_ascii(text)
 
 
 def _count_non_ascii(text: str) -> int:
@@ -94,66 +167,6 @@ def _cut(column: Sequence[str], width: int) -> Sequence[str]:
         column = [cell if len(cell) <= length else cell[: length - len(_ELLIPSIS)] + _ELLIPSIS for cell in column]
         length -= 1
     return column
-
-
-def render_long_table(rows: Iterable[Sequence[str]]) -> Iterator[str]:
-    """Yield the lines of a table like `render_table`, without keeping a long table in memory.
-
-    The rows are buffered in a temporary file until the widths of the columns are known.
-    """
-    remaining = iter(rows)
-    first_rows = list(islice(remaining, _RICH_ROWS_MAX + 1))
-    if len(first_rows) <= _RICH_ROWS_MAX:
-        yield from render_table(first_rows)
-        return
-    widths = [0] * len(first_rows[0])
-    samples = [""] * len(widths)  # For each column, its first value that is not a number, or else any number.
-    with tempfile.TemporaryFile("w+", encoding="ascii") as file:
-        for number, row in enumerate(chain(first_rows, remaining)):
-            cells = [escape_unprintable(cell) for cell in row]
-            file.write(json.dumps(cells) + "\n")
-            widths = [*map(max, widths, map(len, cells))]
-            for column, cell in enumerate(cells if number else ()):
-                if cell not in ("", "-") and (not samples[column] or _NUMBER.fullmatch(samples[column])):
-                    samples[column] = cell
-        numeric = [bool(_NUMBER.fullmatch(sample)) for sample in samples]
-        file.seek(0)
-        for line in file:
-            yield from fit_terminal([_align(json.loads(line), widths, numeric)])
-
-
-def _align(row: Sequence[str], widths: Sequence[int], numeric: Sequence[bool]) -> str:
-    cells = (
-        cell.rjust(width) if is_numeric else cell.ljust(width)
-        for cell, width, is_numeric in zip(row, widths, numeric, strict=True)
-    )
-    return (" " * _GAP).join(cells).rstrip()
-
-
-def _is_numeric(column: Sequence[str]) -> bool:
-    values = [cell for cell in column[1:] if cell not in ("", "-")]
-    return bool(values) and all(map(_NUMBER.fullmatch, values))
-
-
-def _render_with_rich(rows: Sequence[Sequence[str]], numeric: Sequence[bool]) -> list[str]:
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
-
-    has_header = "".join(rows[0]).isupper()
-    table = Table(box=None, show_header=has_header, padding=(0, _GAP, 0, 0), pad_edge=False)
-    for number, (title, is_numeric) in enumerate(zip(rows[0], numeric, strict=True), 1):
-        is_last = number == len(numeric)
-        table.add_column(
-            Text(title), justify="right" if is_numeric else "left", no_wrap=not is_last, overflow="fold"
-        )
-    for row in rows[has_header:]:
-        table.add_row(*map(Text, row))
-    # The margin is for currency symbols, which `fit_terminal` counts twice.
-    console = Console(width=shutil.get_terminal_size().columns - _GAP)
-    with console.capture() as capture:
-        console.print(table)
-    return [line.rstrip() for line in capture.get().splitlines()]
 
 
 def fit_terminal(lines: Iterable[str]) -> list[str]:

@@ -19,7 +19,7 @@ from interbank.money import format_money
 from interbank.statement_formats import create_encoder
 from nodes.common.errors import CommandError
 from nodes.common.local_time import format_local
-from orchestrator.output.console import fit_terminal, render_long_table
+from orchestrator.output.console import fit_terminal, stream_table
 from orchestrator.shell.parser import ShowStatement
 from orchestrator.shell.session import ShellSession
 
@@ -101,7 +101,7 @@ def _render_table(summary: StatementSummary, movements: Iterable[Movement]) -> I
     period = f"from {local(summary.start):%Y-%m-%d %H:%M %z} to {local(summary.end):%Y-%m-%d %H:%M %z}"
     yield from fit_terminal([f"{summary.account}, {period} ({summary.time_zone})"])
     if summary.opening_minor is None or summary.closing_minor is None:
-        yield from render_long_table(chain([_HEADER], rows))
+        yield from stream_table(chain([_HEADER], rows))
         note = (
             "This bank has its own ledger. Ask the bank for the balances, and for transactions made outside this"
             " gateway."
@@ -111,4 +111,4 @@ def _render_table(summary: StatementSummary, movements: Iterable[Movement]) -> I
     opening = "opening", "", "", "", "", format_money(summary.opening_minor, currency), ""
     label = "so far" if summary.end > datetime.now(UTC) else "closing"
     last = label, "", "", "", "", format_money(summary.closing_minor, currency), ""
-    yield from render_long_table(chain([_HEADER, opening], rows, [last]))
+    yield from stream_table(chain([_HEADER, opening], rows, [last]))

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from interbank.money import format_money
 from interbank.v1 import reconciliation_pb2 as pb
 from nodes.presentation.reconciliation import Report, describe_item
-from orchestrator.output.console import render_long_table, render_table
+from orchestrator.output.console import render_table, stream_table
 
 
 def describe_report(report: Report, drawers: Sequence[pb.ReconciliationItem], *, wide: bool = False) -> list[str]:
@@ -43,4 +43,4 @@ def describe_items(pages: Iterable[pb.ListReconciliationItemsResponse], *, wide:
                 ids = [item.transaction_id or item.transfer_id] if wide else []
                 yield item.date, describe_item(item), amount, item.account, item.name, item.actor, *ids, item.note
 
-    return render_long_table(rows())
+    return stream_table(rows())

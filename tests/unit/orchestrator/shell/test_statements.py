@@ -9,7 +9,6 @@ import pytest
 
 from interbank import Movement, PaymentView, Statement, Unauthenticated, Unavailable, statements_to_csv
 from interbank.feed import statements_to_parts
-from orchestrator.output.console import render_long_table, render_table
 from orchestrator.shell.parser import ShowStatement
 from orchestrator.shell.statements import print_statements
 
@@ -48,11 +47,6 @@ def test_a_statement_that_is_repeated_after_a_new_login_is_printed_once(capsysbi
 
     assert print_statements(Mock(query=query), ShowStatement(), "csv")
     assert capsysbinary.readouterr().out == statements_to_csv([STATEMENT]).encode()
-
-
-def test_a_long_table_is_aligned_like_one_in_memory():
-    rows = [("A", "B", "C", "D"), *((str(n**2), "x" if n == 550 else str(n), "-", "\x1b") for n in range(600))]
-    assert list(render_long_table(rows)) == render_table(rows)
 
 
 @pytest.mark.slow
