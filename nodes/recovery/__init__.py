@@ -17,7 +17,8 @@ replaces. Start reading at `roll_forward`:
     access         ends the sessions, proposals and activation links
     bank_transfers keeps the recorded bank transfers in step with the deposits
     truncation     records that outcomes may have been lost, so that webhook endpoints are told
-    old_endpoints  takes the webhook endpoints of release 2.0 from a backup
+    unimported_endpoints
+                   takes the webhook endpoints that only a backup of the HTTP API's database has
     in_place       recovers a deployed gateway on its own volumes
 
 `nodes.bank.roll_forward` applies the gateway's decisions to a copy of a ledger. It is in the bank's package,

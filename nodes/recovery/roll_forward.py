@@ -56,7 +56,6 @@ from nodes.recovery.gateway import (
     replay_history,
 )
 from nodes.recovery.manifest import Backup, BackupError
-from nodes.recovery.old_endpoints import recover_old_endpoints
 from nodes.recovery.replay import Heads
 from nodes.recovery.rescue import Rescue
 from nodes.recovery.result import RecoveryResult, Unstarted, find_unstarted, remember
@@ -75,6 +74,7 @@ from nodes.recovery.survey import (
     read_ledger,
     survey_gateway,
 )
+from nodes.recovery.unimported_endpoints import recover_unimported_endpoints
 from nodes.storage import SqliteDatabase
 from nodes.storage.commit_log import LogFault, find_timeline
 from nodes.storage.copy import pages
@@ -326,7 +326,7 @@ class _Attempt:
                     ledgers, self._banks, self._audited(), self._build_trial, self._undone, gone_back
                 )
                 result = self._result.gateway = await complete_history(store, start, witnesses, rescue, order)
-                await recover_old_endpoints(store, backup)
+                await recover_unimported_endpoints(store, backup)
         self._dropped.append(rescue.dropped_postings)
         self._result.dropped.add(rescue.dropped_postings(), are_grouped=False)
         self._give_up({bank: Step(State.AHEAD, "it has posted dropped transactions") for bank in result.dropped})

@@ -22,7 +22,7 @@ from nodes.core.process_names import API, GATEWAY
 from nodes.storage import database_at
 from nodes.storage.errors import CorruptDatabase, DatabaseError, DatabaseUnavailable, SchemaVersionError
 from nodes.storage.interface import Database
-from nodes.storage.webhooks import has_old_endpoints
+from nodes.storage.webhooks import has_unimported_endpoints
 from orchestrator.config.field_types import SUPERVISED
 from orchestrator.config.files import chmod_own, is_folder_exposed
 from orchestrator.config.paths import ClusterFolder, has_content
@@ -100,7 +100,7 @@ def _find_history(config: ClusterConfig) -> Path | None:
 
 def _check_stores(config: ClusterConfig) -> Iterator[str]:
     """Yield an error for each node whose data is in one kind of store, while cluster.yaml names the other."""
-    if config.api and config.api.database and has_old_endpoints(file := config.folder.database(API)):
+    if config.api and config.api.database and has_unimported_endpoints(file := config.folder.database(API)):
         yield (
             f"cluster.yaml gives {API} a PostgreSQL database, but {file} still contains the webhook endpoints of"
             " release 2.0: start the cluster once without that setting. If that file is only a copy, move it away"

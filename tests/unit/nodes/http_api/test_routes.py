@@ -171,7 +171,7 @@ async def test_an_event_that_an_endpoint_was_never_sent_cannot_be_retried(api):
 
 
 async def test_the_error_of_the_webhook_database_is_logged_and_not_shown(app, api):
-    app.state.webhooks.store.old_endpoints = AsyncMock(side_effect=DatabaseError("db.internal"))
+    app.state.webhooks.store.unimported_endpoints = AsyncMock(side_effect=DatabaseError("db.internal"))
     response = await api.get(ENDPOINT)
     assert (response.status_code, "db.internal" in response.text) == (503, False)
     assert app.state.server.log.warning.call_args.kwargs["cause"] == "db.internal"

@@ -25,7 +25,7 @@ from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.gateway_tables import WEBHOOK_ENDPOINT, save_endpoints
 from nodes.storage.interface import Executor
 from nodes.storage.sqlite.database import configure
-from nodes.storage.webhooks import WebhookStore, has_old_endpoints, import_old_endpoints
+from nodes.storage.webhooks import WebhookStore, has_unimported_endpoints, import_endpoints
 from tests.support.gateway.administered import Administered
 from tests.support.gateway.webhooks import WebhookGateway
 from tests.support.timing import Deadline, until
@@ -240,7 +240,7 @@ async def old_api(site, tmp_path):
 
 
 async def recover_from(site, file):
-    await site.node.engine.query(lambda state: import_old_endpoints(file, state.store))
+    await site.node.engine.query(lambda state: import_endpoints(file, state.store))
 
 
 @pytest.mark.parametrize("source", ["api.db", "backup.db"])
@@ -273,10 +273,10 @@ async def test_an_interrupted_import_is_repeated_and_replaces_the_endpoints_of_a
     file = old_api("api.db", "we_2", "we_3")
     with patch.object(site, "ImportEndpoints", fail_at_the_end), pytest.raises(ConnectionError):
         await site.listed(file)
-    assert has_old_endpoints(file)
+    assert has_unimported_endpoints(file)
     assert await site.listed(file) == ["we_2", "we_3"]
-    assert not has_old_endpoints(file)
-    assert not has_old_endpoints(file.with_name("missing.db"))
+    assert not has_unimported_endpoints(file)
+    assert not has_unimported_endpoints(file.with_name("missing.db"))
 
 
 async def test_damage_to_the_database_of_the_api_has_a_remedy_of_its_own():

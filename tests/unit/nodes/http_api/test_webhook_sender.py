@@ -106,7 +106,7 @@ async def backlog(tmp_path, monkeypatch):
 
 async def test_nothing_is_pruned_before_the_clock_has_been_compared_with_the_gateways():
     store = AsyncMock(
-        old_endpoints=AsyncMock(return_value=None),
+        unimported_endpoints=AsyncMock(return_value=None),
         endpoint_ids=AsyncMock(return_value=[]),
         notices=AsyncMock(return_value={}),
     )
