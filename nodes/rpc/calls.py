@@ -5,11 +5,12 @@ method and its response. For mypy, `make proto` declares the same in the request
 the protocols below ask for. Those methods do not exist at run time.
 """
 
+from collections.abc import Iterable
 from copy import copy
 from functools import cache
 from typing import Any, Protocol, TypeVar
 
-from google.protobuf.descriptor import MethodDescriptor
+from google.protobuf.descriptor import Descriptor, MethodDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
 Response = TypeVar("Response")
@@ -37,10 +38,10 @@ class StreamRequest(Protocol[_Response_co]):
 @cache
 def find_method(request_type: Any) -> MethodDescriptor:
     """Return the RPC that takes this class of message. Raises TypeError if there is none."""
-    message = request_type.DESCRIPTOR
+    message: Descriptor = request_type.DESCRIPTOR
     for service in message.file.services_by_name.values():
-        method: MethodDescriptor
-        for method in service.methods:
+        methods: Iterable[MethodDescriptor] = service.methods
+        for method in methods:
             if method.input_type.full_name == message.full_name:
                 return method
     raise TypeError(f"{message.full_name} is not the request of an RPC")

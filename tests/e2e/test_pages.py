@@ -377,7 +377,7 @@ def test_a_console_for_customers_offers_no_login_for_staff_or_demo_users(cluster
 def test_staff_who_must_add_a_passkey_reach_only_the_routes_that_they_need_for_it(cluster, routes):
     # Only the console learns of the requirement, so the gateway cannot hide a check that the console omits.
     with cluster.gateway.intercepting(
-        "payments.ListSessions", edit=lambda listed: setattr(listed, "must_add_passkey", True)
+        "ListSessions", edit=lambda listed: setattr(listed, "must_add_passkey", True)
     ):
         dave = log_in(cluster, "dave")
         for method, path, users in routes:
@@ -427,7 +427,7 @@ def test_the_help_desk_finds_a_person_and_her_top_up_and_the_overview_counts_it(
     assert {eve.get(path, q=HOSTILE).status for path in ("/users", "/payments")} == {200}
     assert not any(b"MUELLER" in log.read_bytes() for log in (cluster.folder / "logs").rglob("*.log"))
 
-    with cluster.gateway.intercepting("operator.GetFigures", edit=lambda it: it.unavailable_banks.append("SBI")):
+    with cluster.gateway.intercepting("GetFigures", edit=lambda it: it.unavailable_banks.append("SBI")):
         assert "SBI" in eve.get("/overview/figures/live").texts("#outstanding")[0]
     with cluster.gateway.down():
         assert eve.get("/overview/figures/live").texts(".stats strong") == ["\u2013"] * 4
@@ -440,7 +440,7 @@ def test_a_stall_reads_only_after_an_event_lists_only_money_received_and_notices
     stall, account = log_in(cluster, newcomer), f"{newcomer}@ICICI"
     with cluster.client(newcomer) as owner, stall.http.stream("GET", "/account/receive/live") as response:
         events = islice(read_events(response), 60)
-        with cluster.gateway.intercepting("payments.ListPayments") as reads:
+        with cluster.gateway.intercepting("ListPayments") as reads:
             assert [name for name, _ in islice(events, 3)] == ["current", "", "current"]
         assert not reads
 
@@ -482,7 +482,7 @@ def test_a_sale_keeps_its_id_after_a_mistake_or_a_lost_response_and_gets_one_cod
     _, client, stall = trader
     form = stall.get("/account/receive").form(amount="4")
     assert form.submit(amount="much").status == 400
-    with cluster.gateway.losing_responses("checkout.CreatePaymentRequest"):
+    with cluster.gateway.losing_responses("CreatePaymentRequest"):
         assert form.submit().status == 503
     assert stall.get("/account/receive").select("#screen .qr-code")
     assert form.submit().follow().select("#screen .qr-code")
@@ -494,7 +494,7 @@ def test_a_poster_can_be_printed_while_its_bank_is_unavailable(cluster, visit):
         response.ClearField("balances")
         response.unavailable_banks.append("HDFC")
 
-    with cluster.gateway.intercepting("payments.GetBalance", edit=lose_bank):
+    with cluster.gateway.intercepting("GetBalance", edit=lose_bank):
         page = visit("shop").get("/account/receive/poster")
     assert page.texts(".poster code") == [f"{cluster.url}/to/shop@HDFC"]
 
@@ -620,7 +620,7 @@ def test_an_expired_code_gives_way_to_the_next_amount(counter, monkeypatch):
 
 def test_a_sale_stays_on_the_screen_until_it_is_known_to_be_cancelled(cluster, counter):
     client, start = counter
-    form, method = sell(start, "35").form("/cancel"), "checkout.CancelPaymentRequest"
+    form, method = sell(start, "35").form("/cancel"), "CancelPaymentRequest"
     with cluster.gateway.intercepting(method, error=NotStarted("the gateway is unavailable")):
         assert (form.submit().status, sale_state(reload(start))) == (503, "open")
     with cluster.gateway.losing_responses(method):
@@ -638,7 +638,7 @@ def test_an_undo_from_the_amount_screen_reports_a_decline_and_survives_a_lost_re
     cluster.run("account", "freeze", *freeze)
     assert form.submit().status == 402
     cluster.run("account", "unfreeze", *freeze)
-    with cluster.gateway.losing_responses("checkout.UndoSale"):
+    with cluster.gateway.losing_responses("UndoSale"):
         assert form.submit().status == 503
     screen = form.submit().follow()
     assert (sale_state(screen), screen.select(".undo"), len(screen.select("#last-sale"))) == ("new", [], 1)
@@ -861,7 +861,7 @@ def test_a_user_ends_one_session_or_all_and_an_outage_revives_none(cluster):
 
 
 def test_an_outage_does_not_extend_a_session_past_its_expiry(cluster):
-    with cluster.gateway.intercepting("payments.Login", edit=lambda login: login.expires_at.FromSeconds(1)):
+    with cluster.gateway.intercepting("Login", edit=lambda login: login.expires_at.FromSeconds(1)):
         dave = log_in(cluster, "dave")
     with cluster.gateway.down():
         assert dave.get("/overview").status == 503
@@ -888,7 +888,7 @@ def test_the_security_screen_warns_of_every_active_key_and_granted_mandate_and_o
     for label in ("kept", "lost"):
         client.create_api_key(label, "read", password=f"{name}123")
     client.revoke_api_key(next(key.id for key in client.api_keys() if key.name == "lost"))
-    with cluster.gateway.intercepting("checkout.ListMandates", page_size=1):
+    with cluster.gateway.intercepting("ListMandates", page_size=1):
         page = owner.get("/security?changed=true")
     assert [form.action.split("/")[3] for form in page.select("[action$=revoke]")] == [newest, oldest]
     assert page.texts(".notice li bdi") == ["kept"]
@@ -1008,15 +1008,15 @@ def order(request, cluster, visit):
     match request.param:
         case "refund":
             paid = cluster.alice.pay("alice@ICICI", "bob@HDFC", "5", "INR").transaction_id
-            return visit("bob"), f"/account/payments/{paid}/actions", typed, "payments.Refund", 125
+            return visit("bob"), f"/account/payments/{paid}/actions", typed, "Refund", 125
         case "capture":
             held = cluster.alice.authorize("alice@ICICI", "bob@HDFC", "5", "INR").transaction_id
-            return visit("bob"), f"/account/payments/{held}/actions", typed, "payments.Capture", -125
+            return visit("bob"), f"/account/payments/{held}/actions", typed, "Capture", -125
         case "charge":
             del typed["action"]
-            return visit("shop"), f"/account/mandates/{grant(cluster, 'alice')[0]}", typed, "checkout.Charge", -125
+            return visit("shop"), f"/account/mandates/{grant(cluster, 'alice')[0]}", typed, "Charge", -125
     path = "/accounts/alice@ICICI?verb=withdraw&amount=1.25"
-    return visit("dave"), path, {"reason": HOSTILE}, "accounts.ChangeAccount", -125
+    return visit("dave"), path, {"reason": HOSTILE}, "ChangeAccount", -125
 
 
 def test_a_form_keeps_its_id_until_it_is_declined_and_so_moves_money_once(cluster, order):
@@ -1048,10 +1048,10 @@ def test_a_transfer_pays_once_through_failures_and_again_only_after_a_warning(cl
     form = page.form(amount="1,25", memo=HOSTILE)
     assert [form.submit(amount="much").status, form.submit(memo="a" * 141).status] == [400, 400]
     for error, shown in (NotStarted("overloaded"), "form"), (DeadlineExceeded("too slow"), "waiting"):
-        with cluster.gateway.intercepting("checkout.Approve", error=error):
+        with cluster.gateway.intercepting("Approve", error=error):
             assert state(form.submit()) == shown
     assert (reload(page).form().url, balance(cluster, account)) == (form.url, 10_000)
-    with cluster.gateway.losing_responses("checkout.Approve"):
+    with cluster.gateway.losing_responses("Approve"):
         first = form.submit()
     for receipt in first, form.submit(amount="2"), reload(page):
         assert receipt.texts("h1, blockquote") == ["You paid ₹1.25", HOSTILE]
@@ -1202,14 +1202,14 @@ def test_a_login_at_a_provider_carries_the_pages_decision_about_the_wallet(clust
             (payer := Visitor(cluster.url)).get("/login/staff", headers, next=ask(cluster)[1], wallet="").location
         )
         done = provider.log_in("staff", SimpleNamespace(authorization_url=url, ticket=""), "nobody")
-        with cluster.gateway.intercepting("oidc.CompleteLogin") as sent:
+        with cluster.gateway.intercepting("CompleteLogin") as sent:
             payer.get(f"{done.redirect_uri}?code={done.code}&state={done.state}")
         assert [login.scope for login in sent] == [scope]
 
 
 def test_one_prompt_opens_the_wallet_but_its_lax_cookie_stays_restricted_and_a_logout_ends_both(cluster, newcomer):
     device, payer = give_passkey(cluster, newcomer), Visitor(cluster.url)
-    with cluster.gateway.intercepting("payments.GetBalance") as lookups:
+    with cluster.gateway.intercepting("GetBalance") as lookups:
         receipt = pay_with_one_prompt(scan(payer, "/to/shop@HDFC").form("/passkey", amount="2"), device)
     assert (receipt.texts(".balance"), len(lookups)) == (["₹98.00"], 1), "one account needs no choice"
     for page in (receipt, payer.get(receipt.attribute("main", "data-url"))):
@@ -1232,21 +1232,21 @@ def buy_at_stall(cluster, device, amount, link=""):
 
 def test_one_prompt_pays_from_the_only_account_without_reading_the_checkout_and_only_once(cluster, newcomer):
     device = give_passkey(cluster, newcomer)
-    with cluster.gateway.intercepting("checkout.GetOwnCheckout") as reads:
+    with cluster.gateway.intercepting("GetOwnCheckout") as reads:
         receipt = buy_at_stall(cluster, device, "2")
     assert (reads, receipt.texts(".balance"), "Example Shop" in receipt.texts("dd")) == ([], ["₹98.00"], True)
     for amount in ("2", "3"):
         again = buy_at_stall(cluster, device, amount, receipt.attribute("main", "data-url"))
         assert (state(again), again.texts("dd")) == ("receipt", receipt.texts("dd"))
     assert buy_at_stall(cluster, device, "2").select("[name=duplicate_id]")
-    with cluster.gateway.intercepting("checkout.Approve", edit=lambda response: response.ClearField("checkout")):
+    with cluster.gateway.intercepting("Approve", edit=lambda response: response.ClearField("checkout")):
         assert "Example Shop" in buy_at_stall(cluster, device, "4").texts("dd"), "a gateway of release 3.0"
 
 
 def test_one_prompt_explains_why_the_only_account_cannot_pay(cluster, newcomer):
     device = give_passkey(cluster, newcomer)
     pages = [buy_at_stall(cluster, device, "101")]
-    with cluster.gateway.intercepting("checkout.Approve", error=NotStarted("ICICI is unavailable")):
+    with cluster.gateway.intercepting("Approve", error=NotStarted("ICICI is unavailable")):
         pages.append(buy_at_stall(cluster, device, "1"))
     cluster.run("account", "freeze", f"{newcomer}@ICICI", "--reason", "lost phone")
     pages.append(buy_at_stall(cluster, device, "1"))
@@ -1258,7 +1258,7 @@ def test_one_prompt_explains_why_the_only_account_cannot_pay(cluster, newcomer):
 def test_one_prompt_asks_for_the_balances_of_several_accounts_only_once(cluster, trader):
     form = scan(Visitor(cluster.url), "/to/shop@HDFC").form("/passkey", amount="2")
     device = give_passkey(cluster, trader[0])
-    with cluster.gateway.intercepting("payments.GetBalance") as lookups:
+    with cluster.gateway.intercepting("GetBalance") as lookups:
         assert (pay_with_one_prompt(form, device).texts(".balance"), len(lookups)) == (["₹18.00"], 1)
 
 
@@ -1313,7 +1313,7 @@ def test_only_a_cashiers_transfer_to_a_person_is_a_top_up(cluster, desk, trader,
 
 def test_a_receipt_whose_balance_cannot_be_read_is_still_a_receipt(cluster, newcomer):
     form = open_transfer(log_in(cluster, newcomer), "shop@HDFC").form(amount="1")
-    with cluster.gateway.intercepting("payments.GetBalance", error=DeadlineExceeded("too slow")):
+    with cluster.gateway.intercepting("GetBalance", error=DeadlineExceeded("too slow")):
         receipt = form.submit()
     assert (receipt.status, state(receipt), receipt.select(".balance")) == (200, "receipt", [])
     assert reload(receipt).texts(".balance") == ["₹99.00"]
@@ -1428,14 +1428,14 @@ def test_a_link_shows_nobody_a_success_after_a_cancellation_a_release_or_a_full_
 def test_an_approval_with_an_unknown_outcome_waits_and_continues_under_the_same_id(cluster, visit):
     (request, link), payer = ask(cluster), visit("alice")
     form = payer.get(link).form(bank="ICICI")
-    with cluster.gateway.intercepting("checkout.Approve", error=DeadlineExceeded("too slow")) as sent:
+    with cluster.gateway.intercepting("Approve", error=DeadlineExceeded("too slow")) as sent:
         for page in (form.submit().follow(), payer.get(link), form.submit(bank="HDFC").follow()):
             assert (state(page), page.select("form")) == ("waiting", [])
     with cluster.gateway.down():
         pages = payer.get(link), Visitor(cluster.url).get(link)
     assert [(page.status, state(page)) for page in pages] == [(503, "waiting"), (503, "unavailable")]
     assert not any("gateway.internal" in page.text for page in pages)
-    with cluster.gateway.losing_responses("checkout.Approve"):
+    with cluster.gateway.losing_responses("Approve"):
         assert state(payer.get(link)) == "receipt"
     [paid] = payments_for(cluster, request)
     assert [(order.payment_id, order.payer_account) for order in sent] == [(paid.payment_id, "alice@ICICI")] * 3
@@ -1445,7 +1445,7 @@ def test_an_approval_that_is_in_flight_from_another_device_is_not_shown_as_paid_
     def add_payment(view):
         view.payment.outcome = "OUTCOME_PENDING"
 
-    with cluster.gateway.intercepting("checkout.GetOwnCheckout", edit=add_payment):
+    with cluster.gateway.intercepting("GetOwnCheckout", edit=add_payment):
         assert state(visit("alice").get(ask(cluster)[1])) == "waiting"
 
 
@@ -1454,7 +1454,7 @@ def test_an_approval_that_has_failed_is_repeated_only_if_the_payer_presses_the_b
     form = payer.get(link).form()
     declined = form.submit().follow()
     cluster.alice.pay("alice@ICICI", f"{newcomer}@ICICI", "1", "INR")
-    with cluster.gateway.intercepting("checkout.Approve", error=NotStarted("overloaded")):
+    with cluster.gateway.intercepting("Approve", error=NotStarted("overloaded")):
         unsent = form.submit().follow()
     shown = [(state(page), len(page.select(".notice.red"))) for page in (declined, unsent, payer.get(link))]
     assert shown == [("form", 1), ("form", 1), ("form", 0)]
@@ -1593,7 +1593,7 @@ def test_the_wallet_names_its_owner_and_marks_merchants_but_names_a_person_only_
         del response.balances[:]
         response.unavailable_banks.append("HDFC")
 
-    with cluster.gateway.intercepting("payments.GetBalance", edit=lose_bank):
+    with cluster.gateway.intercepting("GetBalance", edit=lose_bank):
         outage = page.visitor.get("/account")
     assert outage.texts("h1, .own-code, tr") == page.texts("h1, .own-code, tr")
     assert "HDFC" in outage.texts(".notice")[0]
@@ -1627,7 +1627,7 @@ def test_the_wallet_leads_back_to_the_till_only_on_a_paired_phone(cluster, trade
 def test_the_wallet_offers_mandates_and_filters_only_once_there_is_something_to_list(cluster, newcomer):
     member, entries = log_in(cluster, newcomer), "[href='/account/mandates'], [popovertarget=filters]"
     assert not member.get("/account").select(entries)
-    with cluster.gateway.intercepting("checkout.ListMandates", error=NotStarted("the gateway is unavailable")):
+    with cluster.gateway.intercepting("ListMandates", error=NotStarted("the gateway is unavailable")):
         assert member.get("/account").select("[href='/account/mandates']")
     grant(cluster, newcomer)
     cluster.alice.pay("alice@ICICI", f"{newcomer}@ICICI", "1", "INR")
@@ -1645,7 +1645,7 @@ def test_the_wallet_does_not_name_the_only_bank_of_a_cluster(cluster, newcomer, 
         del response.balances[:]
         response.unavailable_banks.append("ICICI")
 
-    with cluster.gateway.intercepting("payments.GetBalance", edit=lose_bank):
+    with cluster.gateway.intercepting("GetBalance", edit=lose_bank):
         outage = member.get("/account")
     assert outage.select(".notice")
     assert "ICICI" not in outage.texts("main")[0]
@@ -1715,7 +1715,7 @@ def test_the_office_and_two_devices_see_one_drawer_and_one_proposal_hands_it_in(
     assert figures() == {"-₹4.00"}
     accept(dave.get(f"/drawers/{account}").form(account, reason="payout").submit())
     assert figures() == {"₹0.00"}
-    with cluster.gateway.intercepting("cash.ListDrawers", error=NotStarted("the gateway is unavailable")):
+    with cluster.gateway.intercepting("ListDrawers", error=NotStarted("the gateway is unavailable")):
         assert not re.search(r"\d", drawer(phone))
 
 
@@ -1836,14 +1836,14 @@ def test_the_lists_of_requests_and_mandates_continue_with_the_same_user_and_filt
         )
     for amount in "56":
         client.create_payment_request(f"{name}@HDFC", amount, "INR", end_to_end_id="C-2")
-    with cluster.gateway.intercepting("checkout.ListPaymentRequests", page_size=1):
+    with cluster.gateway.intercepting("ListPaymentRequests", page_size=1):
         for query, amounts in {"status=cancelled": "1", "q=C-1": "44", "q=C-2": "465"}.items():
             page = visit("eve").get(f"/account/requests?user={name}&{query}")
             assert read_pages(page, "li strong") == [f"₹{amount}.00" for amount in amounts], query
     client.revoke_mandate(grant(cluster, name, 2)[0])
     for method, path in (
-        ("checkout.ListMandates", "/account/mandates?user="),
-        ("admin.ListUserMandates", "/users/"),
+        ("ListMandates", "/account/mandates?user="),
+        ("ListUserMandates", "/users/"),
     ):
         with cluster.gateway.intercepting(method, page_size=1):
             assert read_pages(visit("eve").get(path + name), "li .badge") == ["active", "revoked"]
@@ -1854,7 +1854,7 @@ def test_a_merchant_creates_one_request_with_the_terms_in_the_form(cluster, visi
     typed |= {"expires_in_s": 86_400, "period": "month", "per_charge": "5", "per_period": "8"}
     form = visit("shop").get("/account/requests?status=expired").form(**typed)
     assert [form.submit(per_charge="much").status, form.submit(period="").status] == [400, 400]
-    with cluster.gateway.losing_responses("checkout.CreatePaymentRequest"):
+    with cluster.gateway.losing_responses("CreatePaymentRequest"):
         assert form.submit().status == 503
     links = form.submit().texts(".secret")
     [request] = cluster.shop.payment_requests(end_to_end_id="A-1")
@@ -1887,7 +1887,7 @@ def test_the_home_page_shows_todays_takings_net_of_refunds_and_never_a_guess(clu
         return stall.get("/account/takings/today").texts("a[href='/account/takings'] strong")
 
     assert read_takings() == ["₹0.00"]
-    with cluster.gateway.intercepting("feed.GetDailySales", error=NotStarted("the gateway is unavailable")):
+    with cluster.gateway.intercepting("GetDailySales", error=NotStarted("the gateway is unavailable")):
         assert read_takings() == ["…"]
         page = stall.get("/account/takings")
         assert (page.status, page.select("#total")) == (503, [])
@@ -1957,7 +1957,7 @@ def test_a_search_that_was_cut_short_offers_to_continue(cluster, visit):
         response.searched_back_to.FromJsonString("2020-03-04T12:00:00Z")
 
     token = cluster.alice.pay("alice@ICICI", "shop@HDFC", "0.01", "INR").transaction_id
-    with cluster.gateway.intercepting("payments.ListPayments", edit=cut_short):
+    with cluster.gateway.intercepting("ListPayments", edit=cut_short):
         page = visit("shop").get("/account/takings/search", q="Anna", day="2020-03-04")
     assert page.attribute("[rel=next]", "href") == f"/account/takings/search?q=Anna&after={token}&day=2020-03-04"
     assert "4 Mar 2020" in page.texts("#searched")[0]
@@ -1988,7 +1988,7 @@ def test_a_webhook_secret_needs_the_password_and_only_its_owner_controls_the_end
         form = shop.get(path).form(**typed, password="shop123")
         assert [form.submit(password=password).status for password in ("", "wrong")] == [403, 403]
         assert form.submit(url="https://169.254.169.254/").status == 400
-        with cluster.gateway.losing_responses("webhooks.ConfirmEndpointChange"):
+        with cluster.gateway.losing_responses("ConfirmEndpointChange"):
             assert form.submit().status == 503
         [first_secret], page = form.submit().texts(".secret"), shop.get(path)
         [endpoint] = page.texts(".items li")
@@ -2094,18 +2094,18 @@ def test_each_screen_tells_a_users_accounts_apart_and_deducts_what_is_reserved(c
 
 def test_no_screen_hides_that_a_bank_is_unavailable(cluster, visit):
     for method, path, status in (
-        ("payments.GetBalance", "/account?user=bob", 200),
-        ("accounts.ListAccounts", "/accounts", 200),
-        ("accounts.ListAccounts", "/accounts/bob@HDFC", 503),
-        ("operator.CollectInDoubt", "/in-doubt", 200),
-        ("operator.CollectInDoubt", f"/in-doubt/LOST/{uuid4()}", 503),
+        ("GetBalance", "/account?user=bob", 200),
+        ("ListAccounts", "/accounts", 200),
+        ("ListAccounts", "/accounts/bob@HDFC", 503),
+        ("CollectInDoubt", "/in-doubt", 200),
+        ("CollectInDoubt", f"/in-doubt/LOST/{uuid4()}", 503),
     ):
         with cluster.gateway.intercepting(method, edit=lambda response: response.unavailable_banks.append("LOST")):
             page = visit("eve").get(path)
         assert (page.status, "LOST" in page.text) == (status, True), path
     paid = cluster.alice.pay("alice@ICICI", "bob@HDFC", "1", "INR").transaction_id
     with cluster.gateway.intercepting(
-        "operator.TracePayment", edit=lambda found: setattr(found.traces[0].banks[0], "error", "LOST")
+        "TracePayment", edit=lambda found: setattr(found.traces[0].banks[0], "error", "LOST")
     ):
         assert "LOST" in visit("eve").get(f"/payments/{paid}").texts(".notice")[0]
 
@@ -2173,7 +2173,7 @@ def test_a_user_is_added_once_and_neither_the_link_nor_the_password_is_shown_aga
         assert dave.get(f"/users/_new?verb=add&{query}").status == 400
     form = user_form(dave, "_new", "add", name="Frank", bank=["HDFC", "ICICI"], opening=["", "1,250.5"])
     assert form.submit(operator_password="").status == 403
-    with cluster.gateway.losing_responses("admin.AddUser"):
+    with cluster.gateway.losing_responses("AddUser"):
         assert form.submit().status == 503
     receipt = form.submit()
     assert shlex.split(receipt.texts(".command")[0])[-4:] == ["--reason", HOSTILE, "--by", "dave"]
@@ -2217,7 +2217,7 @@ def test_the_amount_to_pay_a_leaving_member_appears_only_once_it_is_withdrawn(cl
     assert outdated.submit().select(".notice.red")
     assert not dave.get(url).select("#task")
     form = dave.get(f"{url}/leave").form(reason="graduated")
-    with cluster.gateway.losing_responses("admin.OffboardUser"):
+    with cluster.gateway.losing_responses("OffboardUser"):
         assert form.submit().status == 503
     assert form.submit().status == 200
     [payout] = dave.get(url).texts("#payouts li")
@@ -2388,9 +2388,9 @@ def test_a_user_gets_everything_in_the_form_and_the_receipt_has_the_equivalent_c
     gina = find_user(cluster, "gina")
     assert ([minor for _, minor in gina.limits.ListFields()], gina.display_name) == ([500], "")
     submit("_new", "add", {"name": "gin", "role": "auditor"})
-    with cluster.gateway.intercepting("admin.ListUsers", page_size=1):
+    with cluster.gateway.intercepting("ListUsers", page_size=1):
         assert read_pages(visit("eve").get("/users?q=Gin"), "td:nth-of-type(3)") == ["auditor", "customer"]
-    with cluster.gateway.intercepting("accounts.ListAccounts", page_size=1):
+    with cluster.gateway.intercepting("ListAccounts", page_size=1):
         assert read_pages(visit("eve").get("/accounts?q=bob"), "tbody th a") == ["bob@HDFC", "bob@ICICI"]
         accounts = read_pages(visit("eve").get("/accounts?bank=HDFC"), "tbody th a")
         assert {account.partition("@")[2] for account in accounts} == {"HDFC"}
@@ -2433,7 +2433,7 @@ def test_a_window_is_closed_once_and_is_reported_as_settled_only_if_no_debt_rema
     cluster.alice.pay("alice@ICICI", "bob@HDFC", "4", "INR")
     assert dave.get("/settlement/live").texts("[aria-label=Positions] td.number") == ["+₹4.00", "-₹4.00"]
     with cluster.gateway.intercepting(
-        "operator.CreateSnapshot", edit=lambda response: response.absent_banks.update(SBI="down")
+        "CreateSnapshot", edit=lambda response: response.absent_banks.update(SBI="down")
     ) as requests:
         [notice] = dave.get("/settlement/live").texts(".notice")
     assert (requests[0].allow_absent, "SBI" in notice) == (True, True)
@@ -2447,7 +2447,7 @@ def test_a_window_is_closed_once_and_is_reported_as_settled_only_if_no_debt_rema
     form = page.form("/settle", reference=HOSTILE)
     assert form.submit(reference="a\u202eb").status == 400
     with cluster.gateway.intercepting(
-        "settlement.SettleWindow",
+        "SettleWindow",
         edit=lambda response: response.remaining.add(amount_minor="400", currency="INR", error="down"),
     ):
         assert form.submit().status == 503
@@ -2465,7 +2465,7 @@ def test_a_window_is_closed_once_and_is_reported_as_settled_only_if_no_debt_rema
 def test_the_reconciliation_says_if_its_two_ways_disagree_and_offers_the_other_banks_if_one_is_down(
     cluster, visit
 ):
-    eve, method = visit("eve"), "reconciliation.GetReconciliation"
+    eve, method = visit("eve"), "GetReconciliation"
     page = eve.get("/reconciliation", bank="ICICI")
     assert (bool(page.select("#agreement")), page.select("#disagreement, #real_account, .red")) == (True, [])
     with cluster.gateway.intercepting(method, edit=lambda figures: setattr(figures, "explained_minor", 1)):
@@ -2490,7 +2490,7 @@ def test_the_lines_and_a_lines_items_download_under_different_names(visit):
 
 
 def test_top_ups_offers_to_upload_a_statement_only_if_a_bank_has_an_iban(cluster, visit):
-    dave, method = visit("dave"), "bank_statements.ListUnmatchedTransfers"
+    dave, method = visit("dave"), "ListUnmatchedTransfers"
     assert "/top-ups/statement" not in dave.get("/top-ups").text
     with cluster.gateway.intercepting(method, edit=lambda listed: listed.accounts.add(bank="HDFC", iban="DE89")):
         assert "/top-ups/statement" in dave.get("/top-ups").text
@@ -2503,7 +2503,7 @@ def test_the_payouts_that_need_attention_come_first_and_an_auditor_cannot_resolv
             payout.run_id, payout.notes[:] = "" if state == "OWED" else state, range(1, 9)
         listed.payouts.add(state="PAYOUT_STATE_OPEN", run_id="recent").withdrawn_at.GetCurrentTime()
 
-    with cluster.gateway.intercepting("payouts.ListPayouts", edit=add):
+    with cluster.gateway.intercepting("ListPayouts", edit=add):
         dave, eve = visit("dave").get("/payouts"), visit("eve").get("/payouts")
     found = [part.get("id") or part.get("href") for part in dave.select(".attention strong a, main > div[id]")]
     assert found == ["/payouts/IN_DOUBT#in-doubt", "returned", "/payouts/OPEN#open", "owed"]
@@ -2524,7 +2524,7 @@ def test_a_line_of_the_reconciliation_lists_its_items_page_by_page(cluster, visi
     assert "alice@ICICI" in [
         row["account"] for row in read_csv(first.follow("#members a").follow("[href*=export]"))
     ]
-    with cluster.gateway.intercepting("reconciliation.ListReconciliationItems", edit=lengthen) as requests:
+    with cluster.gateway.intercepting("ListReconciliationItems", edit=lengthen) as requests:
         first.follow("#members a").follow("[rel=next]")
     assert (requests[-1].bank, requests[-1].line, requests[-1].page_token) == ("ICICI", requests[0].line, "a&b")
 
@@ -2542,7 +2542,7 @@ def test_an_auditors_spreadsheets_agree_with_the_banks_and_suit_her_browser(clus
     windows = [row["window"] for row in download("/settlement")]
     assert windows == [str(number) for number in range(len(windows), 0, -1)]
     rows = download(window := f"/settlement/{windows[0]}")
-    with cluster.gateway.intercepting("accounts.ListAccounts", page_size=2):
+    with cluster.gateway.intercepting("ListAccounts", page_size=2):
         posted = {row["account"]: row["posted"] for row in download("/accounts")}
     assert {row["account"]: row["closing_balance"] for row in rows} == posted
     page = eve.get(window)
@@ -2559,9 +2559,7 @@ def test_an_auditors_spreadsheets_agree_with_the_banks_and_suit_her_browser(clus
         assert re.match(r"\ufeff\w+;", text), path
     assert '"-4,00"' in visit("alice").get("/account/statement", output="csv", dialect="de").text
     assert eve.request("GET", "/payments/export", headers=german).text.startswith("\ufefftime,")
-    with cluster.gateway.intercepting(
-        "accounts.ListAccounts", edit=lambda listed: listed.unavailable_banks.append("SBI")
-    ):
+    with cluster.gateway.intercepting("ListAccounts", edit=lambda listed: listed.unavailable_banks.append("SBI")):
         assert eve.get("/accounts/export").status == 503
 
 
@@ -2583,7 +2581,7 @@ def test_a_proposed_deposit_is_made_once_and_only_if_another_operator_accepts_it
         assert {"bob@HDFC", "₹5.00", HOSTILE} <= set(page.texts("dd"))
         assert page.select("[href='/proposals'] .badge")[0].text == "1"
         assert (dave.post(page.form("/accept").url).status, balance(cluster, "bob@HDFC")) == (403, before)
-        with cluster.gateway.losing_responses(f"proposals.{action[1:].title()}Proposal"):
+        with cluster.gateway.losing_responses(f"{action[1:].title()}Proposal"):
             assert page.form(action).submit().status == 503
         assert not page.form(action).submit().follow().select(POST_FORMS)
         page.form("/accept").submit()
@@ -2676,14 +2674,14 @@ def test_a_resolution_names_the_attempt_on_the_screen_and_a_refusal_gives_no_rec
             hold = {"debit_account": debit, "credit_account": credit, "amount_minor": 700, "currency": "INR"}
             collected.transactions.add(bank=bank, hold=hold | {"kind": 1, "key": key | {"epoch": epoch}})
 
-    with cluster.gateway.intercepting("operator.CollectInDoubt", edit=add_holds):
+    with cluster.gateway.intercepting("CollectInDoubt", edit=add_holds):
         path = f"{visit('dave').get('/in-doubt').attribute('tbody a', 'href')}&verb={verb}"
         page = visit("dave").get(path)
         assert not visit("eve").get(path).select(POST_FORMS)
         assert visit("dave").get(path.replace("ICICI", "HDFC")).texts("h1") == page.texts("h1")
     assert re.findall(r"\w+@\w+", *page.texts("h1")) == ["alice@ICICI", "bob@HDFC"]
     form = page.form(reason=HOSTILE)
-    with cluster.gateway.intercepting("operator.ResolveInDoubt") as sent:
+    with cluster.gateway.intercepting("ResolveInDoubt") as sent:
         assert form.submit().status == visit("dave").get(path).status == 404
         assert form.submit(verb="retry").select("#receipt")
     assert sent == [ResolveInDoubtRequest(bank="ICICI", transaction=key, commit=verb == "commit", reason=HOSTILE)]

@@ -193,7 +193,7 @@ def test_a_download_that_waits_for_the_shipment_says_so_and_can_be_repeated(clus
     address, waiting = f"localhost:{reserve_port()}", NotStarted("not shipped")
     waiting.reason = "NOT_SHIPPED"
     with start_blocking_portal() as portal, serve_console(portal, cluster.config, address) as (gateway, _):
-        with gateway.intercepting("payouts.DownloadPayoutFile", error=waiting):
+        with gateway.intercepting("DownloadPayoutFile", error=waiting):
             page = Visitor(f"http://{address}", cluster.dave.cookies).get(run).form("/file").submit()
         assert (len(page.select("#not-shipped")), page.select("#downloads")) == (1, [])
         assert len(read_rows(page.form("/file").submit())) == 1

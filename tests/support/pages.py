@@ -56,7 +56,7 @@ class FaultyGateway(Gateway):
         send = partial(super().call, request, *arguments, **options)
         if self._interceptor and not self._is_down:
             method, intercept = self._interceptor
-            if method.rpartition(".")[2] == find_method(type(request)).name:
+            if method == find_method(type(request)).name:
                 return await intercept(request, send)
         return await send()
 
