@@ -72,9 +72,9 @@ def test_every_error_reason_of_the_gateway_is_documented_and_has_its_own_message
     source = "".join(path.read_text() for path in (ROOT / "nodes").rglob("*.py"))
     sent = {*re.findall(r'\breason="([A-Z_]+)"', source), *PayeeFault}
     assert sent == {*re.findall(r"(?m)^\| `([A-Z_]+)` ", (ROOT / "docs/reference/status-codes.md").read_text())}
-    # No customer's page handles a file, or sets another user's password.
+    # No customer's page handles a file or a payout run, or sets another user's password.
     sent -= {"DUPLICATE_FILE", "FILE_OBSOLETE", "NOT_SHIPPED", "HAS_PASSKEY"}
-    sent -= {"FILE_EXECUTED", "ALREADY_DOWNLOADED"}
+    sent -= {"FILE_EXECUTED", "ALREADY_DOWNLOADED", "MAYBE_PAID", "PAYOUTS_STOPPED", "RECOVERY_UNCONFIRMED"}
     messages = {explain(received(errors.NotFound(WORDING, reason=reason))) for reason in ["", *sent]}
     assert len(messages) == len(sent) + 1
 
