@@ -3,15 +3,17 @@
 The form that was imported first stays recorded. The other form stands for those records, and changes nothing. In
 particular, the parts of a recorded credit are not credited, because staff may have deposited them by hand.
 Only two facts pass from the parts of a debit to its sum: that one is a reversal, and that they name payouts.
+
+There is one exception. A sum cannot show that one of its payouts went to the wrong IBAN, so its parts replace it.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from nodes.core.closed_loop.bank_transfers import BankTransfer, bank_key_of, key_of
+from nodes.core.closed_loop.bank_transfers import BankTransfer, bank_key_of, key_of, number_entries
 
 
 class Regrouped(NamedTuple):
@@ -23,6 +25,8 @@ class Regrouped(NamedTuple):
     """The positions of those other entries in the statement."""
     payout_ids: dict[str, str]
     """A payout that the parts of a recorded debit name, by the ID of that debit, if it names nothing itself."""
+    parts: dict[str, list[BankTransfer]]
+    """The statement's parts of each recorded sum, by the ID of that sum."""
 
 
 def regroup(stated: Sequence[BankTransfer], recorded: Sequence[BankTransfer]) -> Regrouped:
@@ -41,6 +45,7 @@ def regroup(stated: Sequence[BankTransfer], recorded: Sequence[BankTransfer]) ->
         if not record.batch_id:
             sums[_money_of([record])].append(record)
     records, replaced, payout_ids = list[BankTransfer](), set[int](), dict[str, str]()
+    parts_of_sums = dict[str, list[BankTransfer]]()
     for batch in unknown_batches:
         parts = [stated[index] for index in batch]
         candidates = sums[_money_of(parts)]
@@ -48,6 +53,7 @@ def regroup(stated: Sequence[BankTransfer], recorded: Sequence[BankTransfer]) ->
             continue
         candidates.remove(whole)
         replaced.update(batch)
+        parts_of_sums[whole.id] = parts
         has_recall = not whole.is_credit and any(part.is_reversal for part in parts)
         records.append(replace(whole, is_reversal=whole.is_reversal or has_recall))
         payout_id = max(part.payout_reference for part in parts)
@@ -60,7 +66,25 @@ def regroup(stated: Sequence[BankTransfer], recorded: Sequence[BankTransfer]) ->
                 replaced.add(index)
                 break
     entries = [transfer for index, transfer in enumerate(stated) if index not in replaced]
-    return Regrouped(entries + [replace(record, id="") for record in records], replaced, payout_ids)
+    return Regrouped(entries + [replace(record, id="") for record in records], replaced, payout_ids, parts_of_sums)
+
+
+def split_sums(
+    recorded: Collection[BankTransfer],
+    parts_of_sums: Mapping[str, Sequence[BankTransfer]],
+    diverted_ids: Container[str],
+) -> list[BankTransfer]:
+    """Return the records with the parts in place of each sum that contains one of the diverted payouts."""
+    records = {record.id: record for record in recorded}
+    for sum_id, parts in parts_of_sums.items():
+        whole = records.get(sum_id)  # It is not recorded if it came in the same upload.
+        if any(part.is_credit for part in parts) or (whole and whole.is_dismissed):
+            continue
+        if any(part.payout_reference in diverted_ids for part in parts):
+            for part in number_entries(parts, records.keys()):
+                records[part.id] = replace(part, is_counted=bool(whole and whole.is_counted))
+            records.pop(sum_id, None)
+    return [*records.values()]
 
 
 def _find_batches(recorded: Iterable[BankTransfer]) -> defaultdict[object, list[list[BankTransfer]]]:

@@ -86,6 +86,8 @@ class Plan(NamedTuple):
     """The changed records that the upload has only as a sum, or only in parts."""
     payouts_of_sums: dict[str, str]
     """The ``payout_ids`` of `nodes.core.closed_loop.batch_bookings.Regrouped`."""
+    parts_of_sums: dict[str, list[BankTransfer]]
+    """Its ``parts``."""
     account: RealAccount | None
     corrections: list[Correction]
     """The corrections that are new or have been filled."""
@@ -143,6 +145,7 @@ def plan_import(
         transfers,
         regrouped,
         books.payouts_of_sums,
+        books.parts_of_sums,
         books.account,
         [correction for correction in corrections.by_id.values() if correction not in recorded.corrections],
         [*missing.values()],
@@ -181,6 +184,7 @@ class _Books:
         self._save(recorded.transfers)
         self.present = set[str]()
         self.payouts_of_sums = dict[str, str]()
+        self.parts_of_sums = dict[str, list[BankTransfer]]()
         self.news = list[NewCredits]()
         self.skipped = list[SkippedDays]()
         self.faults = list[Refusal]()
@@ -192,7 +196,8 @@ class _Books:
         keys = sorted(map(key_of, stated))
         correction_id = digest(self.statement.iban, part.opening_minor, part.closing_minor, part.days, keys)
         records = [it for day in sorted({it.booking_date for it in stated}) for it in self.days[day].values()]
-        entries, replaced, payout_ids = regroup(stated, records)
+        entries, replaced, payout_ids, parts_of_sums = regroup(stated, records)
+        self.parts_of_sums |= parts_of_sums
         self.payouts_of_sums |= payout_ids
         entries = pair_entries(entries, records)
         start = self.account.first_date if self.account and not self.statement.lacks_balances else ""

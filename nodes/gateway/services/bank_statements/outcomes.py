@@ -31,6 +31,7 @@ from nodes.core.closed_loop.bank_transfers import (
     may_retry,
     state_of,
 )
+from nodes.core.closed_loop.batch_bookings import split_sums
 from nodes.core.closed_loop.batches import account_of
 from nodes.core.closed_loop.payout_evidence import day_of
 from nodes.core.closed_loop.real_account import RealAccount, add_days
@@ -57,7 +58,7 @@ from nodes.gateway.services.bank_statements.codec import (
     parse_correction,
     parse_statement,
 )
-from nodes.gateway.services.bank_statements.payouts import Marks, find_marks, name_sums
+from nodes.gateway.services.bank_statements.payouts import Marks, find_diverted, find_marks, name_sums
 from nodes.gateway.services.bulk_funding.attempts import load_outcomes
 from nodes.gateway.services.bulk_funding.preview import read_bank
 from nodes.rpc.errors import FailedPrecondition, Unavailable
@@ -171,6 +172,12 @@ async def assess(
     if earlier := await _read_earlier(engine, statement.iban, plan.doubted_references, stored.keys()):
         recorded = recorded._replace(transfers=[*recorded.transfers, *earlier])
         plan = await compare(plan_import, statement, recorded, today, order)
+    split_ids = set[str]()
+    if plan.parts_of_sums and (diverted_ids := await find_diverted(engine, statement.entries)):
+        records = split_sums(recorded.transfers, plan.parts_of_sums, diverted_ids)
+        split_ids = stored.keys() - {record.id for record in records}
+        stored = {key: record for key, record in stored.items() if key not in split_ids}
+        plan = await compare(plan_import, statement, recorded._replace(transfers=records), today, order)
 
     entries = {
         it.id: entry
@@ -186,7 +193,7 @@ async def assess(
     transfers |= await name_sums(engine, transfers, plan.payouts_of_sums)
     uploaded = (transfers[key] for key in entries | plan.payouts_of_sums)
     undeposited = [it for it in uploaded if state_of(it, outcomes.get(it.row_id)) is not State.CREDITED]
-    marks = await find_marks(engine, statement.bank, undeposited, entries)
+    marks = await find_marks(engine, statement.bank, undeposited, entries, split_ids)
     transfers |= {transfer.id: transfer for transfer in marks.transfers}
     is_corrected = any(not correction.is_filled for correction in (*recorded.corrections, *plan.corrections))
     paired = await _pair_reversals(engine, transfers, entries, stored.keys(), outcomes, is_corrected=is_corrected)

@@ -1,7 +1,7 @@
 """Loads what `nodes.core.closed_loop.payout_entries` needs, and stores the marks that it gives to payouts."""
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import date
 from functools import partial
 from typing import NamedTuple
@@ -15,8 +15,8 @@ from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.rpc.errors import RETRY_AFTER_S, Unavailable
 from nodes.storage.copy import pages
-from nodes.storage.gateway_changes import GatewayChanges
-from nodes.storage.gateway_tables import save_bank_transfers, save_payouts
+from nodes.storage.gateway_changes import GatewayChanges, RowChange
+from nodes.storage.gateway_tables import BANK_TRANSFER, save_bank_transfers, save_payouts
 
 _PAGE = 500
 
@@ -27,12 +27,17 @@ class Marks(NamedTuple):
     transfers: Sequence[BankTransfer] = ()
     payouts: Sequence[Payout] = ()
     before: Mapping[str, Payout] = {}
+    split_ids: Collection[str] = ()
+    """The recorded sums that their parts replace."""
 
     async def commit(self, changes: GatewayChanges, state: GatewayState) -> None:
         """Store the payouts with ``changes``. Raises `Unavailable` if one has changed since it was read."""
         if await state.store.tables.payouts.load_many(self.before) != self.before:
             raise _changed_meanwhile()
-        await state.store.commit(replace(changes, rows=[*changes.rows, *save_payouts(self.payouts).rows]))
+        rows = [*changes.rows, *save_payouts(self.payouts).rows]
+        if self.split_ids:
+            rows.append(RowChange(BANK_TRANSFER, deleted=sorted(self.split_ids)))
+        await state.store.commit(replace(changes, rows=rows))
 
 
 def _changed_meanwhile() -> Unavailable:
@@ -83,10 +88,32 @@ async def name_sums(
     }
 
 
+async def find_diverted(engine: PaymentEngine, entries: Iterable[StatementEntry]) -> set[str]:
+    """Return the IDs of the payouts that a part of a batch has sent to another IBAN than their own."""
+
+    async def read(ids: list[str], state: ReadState) -> dict[str, Payout]:
+        return await state.store.tables.payouts.load_many(ids)
+
+    parts = [it for it in entries if it.batch_number and it.payout_reference and not it.is_credit]
+    ibans = {part.payout_reference: part.counterparty_iban for part in parts if part.counterparty_iban}
+    diverted = set[str]()
+    for page in pages([*ibans], _PAGE):
+        payouts = await engine.read(partial(read, page))
+        diverted |= {key for key, payout in payouts.items() if payout.iban not in ("", ibans[key])}
+    return diverted
+
+
 async def find_marks(
-    engine: PaymentEngine, bank: str, transfers: Iterable[BankTransfer], entries: Mapping[str, StatementEntry]
+    engine: PaymentEngine,
+    bank: str,
+    transfers: Iterable[BankTransfer],
+    entries: Mapping[str, StatementEntry],
+    split_ids: Collection[str] = (),
 ) -> Marks:
-    """Match entries of ``bank`` that have not been deposited. ``entries`` are those of an upload, by ID."""
+    """Match entries of ``bank`` that have not been deposited. ``entries`` are those of an upload, by ID.
+
+    ``split_ids`` are as in `Marks`. The payouts that those sums have marked as sent are matched anew.
+    """
 
     async def read_run(run_id: str, after: str, state: ReadState) -> list[Payout]:
         return await state.store.tables.payouts.of_run(run_id, after, _PAGE)
@@ -110,13 +137,21 @@ async def find_marks(
     for page in pages([*{*names} - payouts.keys() - {""}], _PAGE):
         payouts |= await engine.read(partial(read_payouts, page))
     payouts = {key: payout for key, payout in payouts.items() if payout.bank == bank}
+    unsent = {
+        key: replace(payout, sent_date="", sent_entry_id="")
+        for key, payout in payouts.items()
+        if payout.sent_entry_id in split_ids
+    }
     entry_ids = {key for payout in payouts.values() for key in (payout.sent_entry_id, payout.return_entry_id)}
     for page in pages([*entry_ids - {""}], _PAGE):
         references |= await engine.read(partial(read_references, page))
     is_any_unknown = bool(entries and {*names} - {"", *payouts, *(run.id for run in runs)})
     owners = await _read_owners(engine, bank) if is_any_unknown else {}
-    changed, marked = await asyncio.to_thread(match_payouts, wanted, entries, runs, payouts, references, owners)
-    return Marks(changed, marked, {payout.id: payouts[payout.id] for payout in marked})
+    changed, marked = await asyncio.to_thread(
+        match_payouts, wanted, entries, runs, payouts | unsent, references, owners
+    )
+    updated = unsent | {payout.id: payout for payout in marked}
+    return Marks(changed, [*updated.values()], {key: payouts[key] for key in updated}, split_ids)
 
 
 async def match_recorded_entries(engine: PaymentEngine) -> None:

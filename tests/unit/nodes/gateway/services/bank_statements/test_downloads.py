@@ -141,6 +141,40 @@ async def test_a_payout_run_is_sent_once_although_one_file_has_its_sum_and_anoth
     assert (await office.unmatched(), await office.account()) == ([], (MON, 36000))
 
 
+@pytest.mark.parametrize("uploads", [[[0], [1]], [[0, 1]], [[1], [0]]], ids=str)
+@pytest.mark.parametrize("message_id", [RUN.message_id, ""])
+async def test_a_part_to_the_wrong_iban_is_listed_although_its_sum_was_recorded(office, uploads, message_id):
+    own, other = "DE02120300000000202051", "DE02500105170137075030"
+    payouts = [
+        Payout(new_payout_id(new_id()), "run", user, "HDFC", amount_minor, 1, own, withdrawal_id="some")
+        for user, amount_minor in (("alice", 4000), ("bob", 10000))
+    ]
+    await office.store(save_payouts(payouts, [RUN], []))
+    parts = [
+        (
+            f"{it.amount_minor // 100}",
+            camt.tag("Refs/EndToEndId", end_to_end_id(it.id)) + camt.tag("RltdPties/CdtrAcct/Id/IBAN", iban),
+        )
+        for it, iban in zip(payouts, (own, other), strict=True)
+    ]
+    files = (
+        camt.file_of(camt.batch_debit(MON, "140", message_id), opening="500", name=camt.REPORT),
+        camt.file_of(batch("140", "DBIT", *parts), opening="500"),
+    )
+    for chosen in uploads * 2:
+        await upload(office, *(files[index] for index in chosen))
+    assert [(it.state, it.entry.amount_minor) for it in await office.unmatched()] == [
+        (State.PAYOUT_DIVERTED, 10000)
+    ]
+    stored = await office.gateway.engine.read(lambda state: state.store.tables.payouts.of_run("run"))
+    assert {it.user: state_of(it) for it in stored} == {"alice": PayoutState.SENT, "bob": PayoutState.OPEN}
+    assert sorted((row.amount_minor, row.is_counted) for row in await office.rows()) == [
+        (4000, True),
+        (10000, True),
+    ]
+    assert (await office.account(), (await preview(office, *files)).has_news) == ((MON, 36000), False)
+
+
 @pytest.mark.parametrize("is_one_upload", [False, True])
 @pytest.mark.parametrize(
     ("detail", "expected"), [("run", []), ("lost run", [State.PAYOUT_MISMATCH]), ("recall", [State.REVERSAL])]
