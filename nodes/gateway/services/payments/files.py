@@ -20,10 +20,17 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.registry.directory import resolve_accounts
 from nodes.gateway.registry.live import LiveRegistry
-from nodes.gateway.services.payments.repeated_rows import Repeats, find_repeats, row_key
+from nodes.gateway.services.payments.repeated_rows import Repeats, Starts, find_repeats, row_key
 from nodes.gateway.services.payments.service import parse_own_payment
 from nodes.rpc.context import Context, Principal, current_caller, current_principal
-from nodes.rpc.errors import FailedPrecondition, RpcError, idempotency_conflict, invalid_fields
+from nodes.rpc.errors import (
+    RETRY_AFTER_S,
+    FailedPrecondition,
+    RpcError,
+    Unavailable,
+    idempotency_conflict,
+    invalid_fields,
+)
 from nodes.rpc.interceptors.limits import admit_items
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import GatewayStore
@@ -48,6 +55,7 @@ class FileService(file_pb2_grpc.FileServiceServicer):
         time_zone: tzinfo,
     ) -> None:
         self._engine = engine
+        self._starts = Starts(engine)
         self._audit = audit
         self._registry = registry
         self._currency = currency
@@ -83,9 +91,16 @@ class FileService(file_pb2_grpc.FileServiceServicer):
             known, _ = await self._register(file, request, dry_run=True)
             # The payments that preceded a file's registration have been checked, or the user has forced the file.
             since_us = max(file.registered_at_us - _DUPLICATE_WINDOW_US, known.registered_at_us if known else 0)
+            must_wait = await self._starts.must_wait(file.user, request)
             repeats = await find_repeats(self._engine, file.user, request, since_us)
             if repeats.earlier:
+                self._starts.forget(file.user, file.name)
                 raise self._refuse_repeats(repeats, request)
+            if must_wait:
+                raise Unavailable(
+                    "another file with some of the same payments has just been submitted",
+                    retry_after_s=RETRY_AFTER_S,
+                )
             if repeats.resume_at:
                 return pb.RegisterFileResponse(resume_at=repeats.resume_at)
         known, has_outcomes = await self._register(file, request, dry_run=request.dry_run)

@@ -1,6 +1,6 @@
 """Finds the rows of a payment file that the user has already paid, for example in an earlier version of the file.
 
-The user's recent payments come from the search index, so nothing is stored, and older history costs nothing.
+The user's recent payments come from the search index, so nothing is written, and older history costs nothing.
 """
 
 import time
@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from interbank.payment_files import file_payment_id, hash_payment
 from interbank.v1 import file_pb2 as pb
+from nodes.common.clock import clock
 from nodes.core.models import Decision, IdempotencyKey, Kind
 from nodes.core.validation import parse_payment_id
 from nodes.gateway.batch import ReadState
@@ -21,6 +22,8 @@ from nodes.storage.copy import pages
 from nodes.storage.search import terms
 from nodes.storage.search.reader import Found, search
 
+HEAD_START_S = 10
+"""How long a file has for its first payments, before another file with some of its rows is checked."""
 _STEP_ROWS = 500
 _POSITION_BYTES = 4
 """The length of the position with which a `file_payment_id` ends."""
@@ -32,6 +35,55 @@ class Repeats(NamedTuple):
     earlier: dict[int, Decision]
     resume_at: int
     """The newest sequence number that has not been examined, or 0 if the search is complete."""
+
+
+class _Start(NamedTuple):
+    at_s: float
+    positions: dict[int, int]
+    """The position of each row in its file, by the row's hash."""
+
+
+class Starts:
+    """The files that were registered moments ago. Their rows are not paid yet, so `find_repeats` misses them."""
+
+    def __init__(self, engine: PaymentEngine) -> None:
+        self._engine = engine
+        self._by_user: dict[str, dict[str, _Start]] = {}
+
+    async def must_wait(self, user: str, request: pb.RegisterFileRequest) -> bool:
+        """Return whether another file may be about to pay a row of this one. Otherwise, note this file's start.
+
+        Call it before `find_repeats`, so that one of the two sees each row.
+        """
+        self._forget_old()
+        rows = enumerate(request.payment_hashes, request.first_position)
+        positions = {digest: position for position, digest in rows if digest}
+        starts = self._by_user.setdefault(user, {})
+        # Nothing is awaited until this file is noted, so the later of two files always sees the earlier one.
+        shared = {
+            name: [position for digest, position in start.positions.items() if digest in positions][:_STEP_ROWS]
+            for name, start in starts.items()
+            if name != request.name
+        }
+        if not request.dry_run:
+            starts[request.name] = _Start(clock.now_s(), positions)
+        for name, others in shared.items():
+            if len(await _find_decided(self._engine, user, name, others)) < len(others):
+                self.forget(user, request.name)
+                return True
+        return False
+
+    def forget(self, user: str, name: str) -> None:
+        """Forget a file that has been refused, or has to wait."""
+        self._by_user.get(user, {}).pop(name, None)
+
+    def _forget_old(self) -> None:
+        now_s = clock.now_s()
+        for user, starts in list(self._by_user.items()):
+            for name in [name for name, start in starts.items() if not 0 <= now_s - start.at_s < HEAD_START_S]:
+                del starts[name]
+            if not starts:
+                del self._by_user[user]
 
 
 async def find_repeats(

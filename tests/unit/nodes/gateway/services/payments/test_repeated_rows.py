@@ -1,6 +1,7 @@
 """A corrected file that is sent under a new name does not pay its unchanged rows again."""
 
 import asyncio
+from functools import cache
 from types import SimpleNamespace
 
 import pytest
@@ -51,6 +52,12 @@ async def submit(services, name, rows, *, stop_after=None, dry_run=False, **opti
     return paid
 
 
+@pytest.fixture(autouse=True)
+def shared_starts(monkeypatch):
+    """Share what a gateway keeps for its whole term, because `services` creates a service for each call."""
+    monkeypatch.setattr("nodes.gateway.services.payments.files.Starts", cache(repeated_rows.Starts))
+
+
 @pytest.fixture(params=["by index", "by scan", "in parts"])
 def any_size(request, monkeypatch):
     """Make a small file take the paths of a large one."""
@@ -98,10 +105,23 @@ async def test_the_same_file_can_be_resumed_and_repeated_even_with_equal_rows_or
     assert await submit(services, "a", rows) == await submit(services, "b", CORRECTED) == []
 
 
-async def test_an_interrupted_file_is_not_resumed_once_its_corrected_version_has_paid_its_rows(services):
+async def test_an_interrupted_file_is_not_resumed_once_its_corrected_version_has_paid_its_rows(
+    services, monkeypatch
+):
     assert await submit(services, "a", SALARIES, stop_after=0) == []
+    later_s = clock.now_s() + 11
+    monkeypatch.setattr(repeated_rows, "clock", SimpleNamespace(now_s=lambda: later_s))
     assert await submit(services, "b", CORRECTED) == [10, 25, 30]
     assert await submit(services, "a", SALARIES) == {"refused": [2, 4]}
+
+
+async def test_two_versions_that_are_sent_at_once_pay_each_row_once(services, monkeypatch):
+    monkeypatch.setattr(repeated_rows, "clock", SimpleNamespace(now_s=lambda: 0))
+    versions = {"a": SALARIES, "b": CORRECTED}
+    results = await asyncio.gather(*(submit(services, *it) for it in versions.items()), return_exceptions=True)
+    assert [result for result in results if isinstance(result, list)] in ([[10, 20, 30]], [[10, 25, 30]])
+    repeats = [await submit(services, *version) for version in versions.items()]
+    assert repeats in ([[], {"refused": [2, 4]}], [{"refused": [2, 4]}, []])
 
 
 async def test_a_single_payment_counts_unless_it_was_declined_or_received(services):
