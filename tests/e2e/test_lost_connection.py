@@ -13,7 +13,9 @@ import pytest
 from playwright.sync_api import Locator, expect
 
 from interbank import MandateTerms
+from nodes.core.closed_loop.top_up import reference_of
 from nodes.security.passwords import hash_password
+from tests.support import camt
 from tests.support.browser import PHONE, Device, button, is_submission, look_at
 from tests.support.running_cluster import RunningCluster
 
@@ -34,13 +36,15 @@ def cluster(tmp_path_factory):
         }
         users = [{"name": name, "password_hash": hash_password(f"{name}123")} | it for name, it in added.items()]
         file.write_text(json.dumps({"users": json.loads(file.read_text())["users"] + users}))
+        config, iban = cluster.folder / "cluster.yaml", f"    iban: {camt.IBAN}\n    account_holder: Union\n"
+        config.write_text(config.read_text().replace("  HDFC:\n", f"  HDFC:\n{iban}"))
         cluster.run("up")
         with (
             cluster.client("shop") as cluster.shop,
             cluster.client("alice") as cluster.alice,
             cluster.client("desk") as cluster.desk,
         ):
-            cluster.passkeys = {}
+            cluster.passkeys, cluster.booked = {}, []
             yield cluster
 
 
@@ -168,6 +172,26 @@ class Site:
         button(form, "Preview").click()
         return Form(button(form, "Deposit"), "Every row has been completed", self.amount)
 
+    def book(self, text):
+        """Return the path of a statement with one more transfer."""
+        self.cluster.booked.append(camt.booking(camt.DAY, str(self.amount), text).replace('"EUR"', '"INR"'))
+        (path := self.cluster.folder / "statement.xml").write_bytes(
+            camt.file_of(*self.cluster.booked, currency="INR")
+        )
+        return path
+
+    def statement(self):
+        form = self.open("dave", "/top-ups").get_by_role("form", name="Upload a bank statement")
+        form.locator("[type=file]").set_input_files(self.book(reference_of("alice@HDFC")))
+        button(form, "Preview").click()
+        return Form(button(form, "Import the statement"), "imported", self.amount)
+
+    def assignment(self):
+        self.cluster.run("account", "deposit-statement", self.book("lunch money"), "--yes", expect=3)
+        page = self.open("dave", "/top-ups")
+        page.goto(page.locator("#unmatched a").first.get_attribute("href") + "?account=alice@HDFC")
+        return self.fill(page, "Confirm", "Credited")
+
     def acceptance(self):
         config = self.cluster.folder / "cluster.yaml"
         if "\nsecond_approver: true" not in config.read_text():
@@ -184,6 +208,7 @@ FORMS = [
     *(Site.request, Site.request_with_passkey, Site.request_with_login),
     *(Site.cash_desk, Site.refund, Site.capture, Site.charge, Site.undo),
     *(Site.deposit, Site.withdrawal_with_passkey, Site.reversal, Site.hand_in, Site.list_of_deposits),
+    *(Site.statement, Site.assignment),
 ]
 
 
