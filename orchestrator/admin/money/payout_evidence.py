@@ -49,7 +49,7 @@ def describe_review(review: pb.RecoveryReview, zone: tzinfo) -> list[str]:
     elif not review.is_covered:
         lines.append("The imported statements do not show all of these days, so check them at the real bank.")
     if not review.debits:
-        return [*lines, "No imported statement has an unexplained debit since then."]
+        return [*lines, "The imported statements show no other debit since then that you must check."]
     advice = "If one of these debits has paid out money that is still in a wallet, withdraw it before the run:"
     return [*lines, advice, *_describe_entries(review.debits)]
 

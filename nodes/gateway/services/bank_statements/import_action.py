@@ -38,9 +38,9 @@ from nodes.gateway.services.bank_statements.steps import add_names, explain, sta
 from nodes.gateway.services.proposals.action import Action, Description, Detail, Scope, warn
 from nodes.rpc.errors import InvalidArgument
 
-_EFFECT = (
-    "Members can spend the money immediately. Before you accept, download the same days from the real bank"
-    " yourself, preview that file under Top-ups, and check that it has the same fingerprint."
+_CHECK = (
+    "Before you accept, download the same days from the real bank yourself, preview that file under Top-ups, and"
+    " check that it has the same fingerprint."
 )
 
 
@@ -107,11 +107,14 @@ def _describe(request: pb.ImportStatementRequest, found: Assessment, groups: _Gr
     if not (found.has_news or request.HasField("earlier_cash_minor")):
         effect = "None, because every entry has already been imported."
         return Description(f"Nothing is left of the bank statement of {period}", [*details, ("Effect", effect)])
-    amount = format_money(sum(item.entry.amount_minor for item in groups.due), currency)
-    title = f"Credit {'up to ' if groups.likely_declined else ''}{amount} from the bank statement of {period}"
+    title, effect = f"Import the bank statement of {period}", "Its entries are recorded, and nobody is credited."
+    if groups.due:
+        amount = format_money(sum(item.entry.amount_minor for item in groups.due), currency)
+        title = f"Credit {'up to ' if groups.likely_declined else ''}{amount} from the bank statement of {period}"
+        effect = "Members can spend the money immediately."
     if found.plan.faults:
         title += f", with a correction of {format_money(request.correction.difference_minor, currency)}"
-    return Description(title, [*details, ("Effect", _EFFECT)])
+    return Description(title, [*details, ("Effect", f"{effect} {_CHECK}")])
 
 
 def _describe_closing(statement: pb.BankStatement) -> str:
