@@ -147,6 +147,13 @@ async def reopen_bank_transfers(store: GatewayStore) -> None:
             await store.commit(save_bank_transfers((), [replace(account, balance_minor=balance_minor)]))
 
 
+async def mark_outdated_accounts(store: GatewayStore, recovery_date: str) -> None:
+    """Keep a statement from the morning of a recovery from vouching for what the rest of that day has lost."""
+    for account in await store.tables.real_accounts.read_rows():
+        if account.imported_through >= recovery_date:
+            await store.commit(save_bank_transfers((), [replace(account, is_outdated=True)]))
+
+
 def _reopen(transfer: BankTransfer, outcome: Decision | None) -> BankTransfer:
     if transfer.is_open or transfer.payout_state:
         return transfer

@@ -54,10 +54,11 @@ def pay(cluster, window, *options, **fields):
     return cluster.run("payout", "run", "--bank=HDFC", out, f"--stalls={window}", "-o", "json", *options, **fields)
 
 
-def upload(cluster, *entries):
+def upload(cluster, *entries, expect=3):
     cluster.booked += entries
-    (path := cluster.folder / "statement.xml").write_bytes(camt.file_of(*cluster.booked, opening="9000"))
-    cluster.run("account", "deposit-statement", str(path), "--yes", expect=3)
+    content = camt.file_of(*cluster.booked, opening="9000", last=cluster.today)
+    (path := cluster.folder / "statement.xml").write_bytes(content)
+    cluster.run("account", "deposit-statement", str(path), "--yes", expect=expect)
 
 
 def check(cluster, exit_code=3):
@@ -69,6 +70,7 @@ def balances(cluster):
 
 
 def test_the_debits_of_the_lost_run_stop_the_next_one(cluster):
+    upload(cluster, expect=0)  # The morning's statement says nothing about the run.
     cluster.run("backup")
     run_id = json.loads(pay(cluster, 1, "--yes").stdout)["run"]["id"]
     [bar] = [it for it in cluster.report("payout", "show", run_id)["payouts"] if it["account"] == "bar@HDFC"]

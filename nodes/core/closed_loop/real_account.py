@@ -27,6 +27,8 @@ class RealAccount(Record, frozen=True):
     """The last day of that statement."""
     skipped_through: str = ""
     """The latest day that an import has perhaps skipped (`nodes.core.closed_loop.equal_credits`)."""
+    is_outdated: bool = False
+    """Whether the last day was imported only before a recovery on that day, and may lack a lost run's debit."""
 
 
 class Correction(Record, frozen=True):

@@ -391,6 +391,7 @@ class _Books:
         self.account = replace(
             account,
             imported_through=max(last, account.imported_through),
+            is_outdated=account.is_outdated and last < account.imported_through,
             balance_minor=account.balance_minor + change_minor,
         )
 

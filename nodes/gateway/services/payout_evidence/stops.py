@@ -146,7 +146,7 @@ async def find_missing_statements(bank: str, zone: tzinfo, state: ReadState) -> 
     if not (truncations and iban):
         return ""
     day = day_of(truncations[-1].recovered_at_us, zone)
-    return "" if account and account.imported_through >= day else day
+    return "" if account and account.imported_through >= day and not account.is_outdated else day
 
 
 async def _load_account(bank: str, state: ReadState) -> tuple[str, RealAccount | None]:

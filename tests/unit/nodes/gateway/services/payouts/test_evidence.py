@@ -30,6 +30,7 @@ from nodes.core.models import Kind
 from nodes.core.users.webhooks import Truncation
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payouts.freezes import status_change
+from nodes.recovery.bank_transfers import mark_outdated_accounts
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from nodes.storage.gateway_tables import save_payouts, save_truncations
 from tests.support.every_kind import new_id
@@ -500,6 +501,18 @@ async def test_the_first_run_needs_the_statements_and_a_confirmation_of_the_debi
     assert not (await treasury.evidence()).HasField("recovery")
     await treasury.start(await treasury.plan())
     assert treasury.bank.gains() == [-OPENING_MINOR] * 2
+
+
+@pytest.mark.parametrize("has_new_entry", [False, True])
+async def test_a_statement_from_earlier_on_the_day_of_a_recovery_must_be_uploaded_again(treasury, has_new_entry):
+    await treasury.upload()
+    await treasury.lose_records()
+    await treasury.engine.query(lambda state: mark_outdated_accounts(state.store, treasury.day()))
+    assert await reason_of(treasury.plan()) == STOPPED
+    await treasury.upload(days_ago=1)
+    assert await reason_of(treasury.plan()) == STOPPED
+    await treasury.upload(*[treasury.debit(7)] * has_new_entry)
+    assert await treasury.plan()
 
 
 async def test_a_bank_without_an_iban_needs_only_the_confirmation(treasury):

@@ -1,0 +1,2 @@
+-- See nodes/core/closed_loop/real_account.py.
+ALTER TABLE real_account ADD COLUMN is_outdated boolean NOT NULL DEFAULT false;
