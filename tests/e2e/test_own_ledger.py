@@ -134,9 +134,8 @@ def test_every_kind_moves_exactly_its_amount(cluster, payer, payee):
         alice.revoke_mandate(mandate_id)
         assert bob.charge(mandate_id, "1", "INR").reason == "mandate_revoked"
     with moving(*terms, 600):
-        alice.pay_file(
-            csv_file(payer, [(payee, "1"), (payee, "2"), (payee, "3")]), f"{payer}-{payee}".replace("@", "-")
-        )
+        name = f"{payer}-{payee}".replace("@", "-")
+        alice.pay_file(csv_file(payer, [(payee, "1"), (payee, "2"), (payee, "3")], id_prefix=name), name)
     assert_reconciles(cluster.folder)
 
 

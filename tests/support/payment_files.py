@@ -3,9 +3,11 @@
 from collections.abc import Iterable, Sequence
 
 
-def csv_file(payer: str, payments: Iterable[tuple[str, str]]) -> bytes:
+def csv_file(payer: str, payments: Iterable[tuple[str, str]], id_prefix: str = "E") -> bytes:
     """Return a CSV without a currency."""
-    rows = (f"{payer},{payee},{amount},Salary,E{number}\n" for number, (payee, amount) in enumerate(payments))
+    rows = (
+        f"{payer},{payee},{amount},Salary,{id_prefix}{number}\n" for number, (payee, amount) in enumerate(payments)
+    )
     return f"payer,payee,amount,memo,end_to_end_id\n{''.join(rows)}".encode()
 
 
