@@ -300,7 +300,7 @@ class UserSchema(_Schema):
     `false`. Without this key, a new user is enabled, and an existing user keeps the current status.
     """
     disabled_at: str = ""
-    """Ignored. The commands of release 2.0 wrote this key, and you can delete it."""
+    """Ignored, so you can delete this key. Only `disabled` decides whether the user is disabled."""
     limits: _LimitsSchema | None = None
     """The limits on how much the user can pay, such as `{"per_payment": "1,000.00", "per_day": "5,000.00"}`.
     The object replaces both limits, and `{}` removes them. Without this key, a new user has the defaults, and an
