@@ -11,6 +11,7 @@ from nodes.common.errors import CommandError
 from nodes.recovery.manifest import Backup
 from orchestrator.config.applied_settings import AppliedSettings, read_settings
 from orchestrator.config.cluster_yaml import parse_config
+from orchestrator.config.ledger import RENAMED_CONNECTORS
 from orchestrator.config.paths import APPLIED_SETTINGS, ClusterFolder
 
 
@@ -31,7 +32,8 @@ def choose_settings(
     """
     manifest = backup.manifest
     _require_release(manifest.release)
-    newest = AppliedSettings(manifest.created_at_us, manifest.release, backup.read(folder.config_name))
+    stored = _rename_connectors(backup.read(folder.config_name))
+    newest = AppliedSettings(manifest.created_at_us, manifest.release, stored)
     source, notes = None, []
     config = parse_config(decode_text(newest.config), folder.config)
     for directory in (folder.state, *downloaded, *(log.folder for log in config.commit_logs(folder))):
@@ -49,6 +51,14 @@ def choose_settings(
             newest, source = found, path
     _require_release(newest.release)
     return Chosen(newest, source, notes)
+
+
+def _rename_connectors(config: bytes) -> bytes:
+    """Give a backup's cluster.yaml the present names of its connectors, since nobody can edit a signed file."""
+    for former, present in RENAMED_CONNECTORS.items():
+        if former in (text := decode_text(config)):
+            config = text.replace(former, present).encode()
+    return config
 
 
 def _require_release(release: str) -> None:

@@ -13,7 +13,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, mod
 
 EXAMPLE = "example"
 _HTTP_CONNECTOR = "interbank.http_connector:HttpConnector"
-_RENAMED_CONNECTORS = {
+RENAMED_CONNECTORS = {
     "orchestrator.example.plain_ledger:PlainLedger": "orchestrator.lab.examples.plain_ledger:PlainLedger"
 }
 _TLS_FILES = ("ca", "certificate", "key")
@@ -28,7 +28,7 @@ def _parse_connector(text: str) -> str:
         raise ValueError(
             "must have the form module:name, such as my_ledger:Ledger for the class Ledger in my_ledger.py"
         )
-    if renamed := _RENAMED_CONNECTORS.get(text):
+    if renamed := RENAMED_CONNECTORS.get(text):
         raise ValueError(f"names a connector that has been renamed: write {renamed}")
     return text
 

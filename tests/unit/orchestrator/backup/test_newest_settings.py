@@ -5,7 +5,9 @@ import shutil
 import pytest
 
 from nodes.common.errors import CommandError
+from nodes.recovery.manifest import find_backups
 from orchestrator.admin.registry.settings import note_applied
+from orchestrator.backup.configuration import fill_directory
 from orchestrator.backup.keys import find_keys
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
@@ -62,6 +64,21 @@ def test_an_older_copy_of_the_settings_does_not_replace_those_of_the_backup(fold
     back_up(folder, "later")
     recover_from_copies()
     assert limit(new) == 500
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_a_backup_with_the_former_name_of_a_connector_gives_a_new_machine_the_present_one(
+    folder, new, monkeypatch, encoding
+):
+    ledger = "    ledger: {connector: 'orchestrator.example.plain_ledger:PlainLedger'}\n"
+    folder.config.write_text(folder.config.read_text() + ledger, encoding)
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr("orchestrator.config.ledger.RENAMED_CONNECTORS", {})
+        back_up(folder, "earlier")
+        keys = find_keys(new, saved_keys(folder))
+    [backup], _ = find_backups(folder.backups, keys.backup, keys.cluster_id)
+    *_, bank = fill_directory(new, backup, keys).config.banks.values()
+    assert bank.ledger.connector == "orchestrator.lab.examples.plain_ledger:PlainLedger"
 
 
 def test_settings_that_are_not_authentic_are_ignored_with_a_note(folder, new, recover_from_copies):
