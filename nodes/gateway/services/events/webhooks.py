@@ -27,6 +27,7 @@ from nodes.core.users.webhooks import ITEMS_PER_CALL, Endpoint, Provisional
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.fields import check_field
 from nodes.gateway.services.events.feed import cursor_at, locate_cursors
 from nodes.rpc.context import Caller, Context, current_caller, current_principal, peer_host
 from nodes.rpc.errors import FailedPrecondition, NotFound, invalid_fields
@@ -60,6 +61,8 @@ class WebhookService(webhook_pb2_grpc.WebhookServiceServicer):
         self, request: pb.AuthorizeEndpointChangeRequest, context: Context
     ) -> pb.AuthorizeEndpointChangeResponse:
         """Make a change with the caller's authority, and record it in the audit log."""
+        # Absent values would read as empty ones, and so as an empty secret or as all event types.
+        check_field("values", request.HasField("values"), "is required")
         caller, name, words = current_caller(), current_principal().user, request.change.split()
         valid_from = current_call.get().peer.valid_from
 

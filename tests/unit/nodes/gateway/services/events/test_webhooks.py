@@ -123,12 +123,20 @@ async def test_a_repeated_call_neither_rotates_twice_nor_revives_a_deleted_endpo
     for _ in range(2):
         await hooks.change("rotate_secret", secret="second")
     assert (await hooks.check()).previous_secret == "first"
-    assert "second" not in str(await hooks.webhooks.ListEndpoints(pb.ListEndpointsRequest()))
+    assert "second" not in str(await hooks.ListEndpoints(pb.ListEndpointsRequest()))
     for _ in range(2):
         await hooks.change("delete")
     with pytest.raises(NotFound):
         await hooks.change("create")
     assert not (await hooks.stored()).secret
+
+
+@pytest.mark.parametrize("change", ["rotate_secret", "event_types", "description"])
+async def test_a_change_without_values_empties_nothing(hooks, change):
+    before = await hooks.stored()
+    with pytest.raises(InvalidArgument):
+        await hooks.AuthorizeEndpointChange(pb.AuthorizeEndpointChangeRequest(endpoint_id="we_1", change=change))
+    assert await hooks.stored() == before
 
 
 async def test_text_that_postgres_cannot_store_is_rejected(hooks):
