@@ -260,6 +260,7 @@ class ProposalStep(google.protobuf.message.Message):
     AMOUNT_MINOR_FIELD_NUMBER: builtins.int
     NOTE_FIELD_NUMBER: builtins.int
     STATE_FIELD_NUMBER: builtins.int
+    TRANSFER_ID_FIELD_NUMBER: builtins.int
     action: builtins.str
     """What the step does, in a few words, such as `Deposit` or `Close the account`."""
     account: builtins.str
@@ -272,6 +273,8 @@ class ProposalStep(google.protobuf.message.Message):
     """Further information for the approver, such as the text of a transfer or the reason for a decline."""
     state: Global___StepState.ValueType
     """How far the step has come, according to the gateway's records."""
+    transfer_id: builtins.str
+    """For a declined deposit from a bank statement, the ID of its `BankTransfer`, which staff must resolve."""
     def __init__(
         self,
         *,
@@ -281,8 +284,9 @@ class ProposalStep(google.protobuf.message.Message):
         amount_minor: builtins.int = ...,
         note: builtins.str = ...,
         state: Global___StepState.ValueType = ...,
+        transfer_id: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "action", b"action", "amount_minor", b"amount_minor", "name", b"name", "note", b"note", "state", b"state"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "action", b"action", "amount_minor", b"amount_minor", "name", b"name", "note", b"note", "state", b"state", "transfer_id", b"transfer_id"]) -> None: ...
 
 Global___ProposalStep: typing_extensions.TypeAlias = ProposalStep
 

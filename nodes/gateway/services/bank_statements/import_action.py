@@ -130,10 +130,11 @@ def _describe_sums(found: Assessment, groups: _Groups) -> list[Detail]:
     def add_up(group: Sequence[Item]) -> str:
         return count_and_total([item.entry.amount_minor for item in group], currency)
 
+    declined = {item.transfer for item in groups.likely_declined}
     details = [
         ("Money in", add_up([item for item in groups.booked if item.entry.is_credit])),
         ("Money out", add_up([item for item in groups.booked if not item.entry.is_credit])),
-        ("To be credited now", add_up(groups.due)),
+        ("To be credited now", add_up([item for item in groups.due if item.transfer not in declined])),
         ("Largest sum", describe_largest(((it.account, it.entry.amount_minor) for it in groups.due), currency)),
         ("Credited earlier", add_up([item for item in items if item.state is State.CREDITED])),
         ("Left for staff to resolve", add_up(groups.listed)),
@@ -213,7 +214,8 @@ def _step_of(item: Item, named: str, currency: str) -> ProposalStep:
     is_due = item.state is State.MATCHED or (item.state is State.UNMATCHED and not item.stored)
     if item.state is State.CREDITED:
         step.state = proposal_pb2.STEP_STATE_DONE
-    elif named and item.state is State.DECLINED:
+    elif named and item.transfer and item.state is State.DECLINED:
+        step.transfer_id = item.transfer.id
         step.state, step.note = proposal_pb2.STEP_STATE_DECLINED, f"{explain(item)} · {step.note}"
     elif named and is_due:
         step.state, step.account = proposal_pb2.STEP_STATE_LEFT, named

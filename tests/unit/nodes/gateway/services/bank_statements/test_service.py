@@ -294,6 +294,18 @@ async def test_the_preview_foresees_the_declines_for_a_frozen_account_and_the_ce
     assert [found.reason for found in preview.transfers] == reasons
     _, details = await office.describe(await office.prepare(*entries))
     assert "0.50" in dict(details)["Likely to be declined"]
+    assert "0.50 in 2" in dict(details)["To be credited now"]
+
+
+async def test_a_declined_step_names_its_listed_transfer(office):
+    await office.change_alice(TRANSACTION_KIND_FREEZE)
+    request = await office.prepare(ALICE, BOB)
+    await office.call("ImportStatement", request)
+    steps, [listed] = (
+        await IMPORT_STATEMENT.list_steps(request, office.gateway.engine, 0),
+        await office.unmatched(),
+    )
+    assert [step.transfer_id for step in steps] == [listed.id, ""]
 
 
 async def test_an_interrupted_import_is_listed_and_an_overlapping_one_completes_it(office):
