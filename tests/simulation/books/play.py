@@ -166,7 +166,12 @@ class Play(History):
     def _fund(self) -> None:
         """Deposit or withdraw. A deposit that is not cash is an allowance or a forgery, which look the same."""
         kind, account = self._random.choice(("DEPOSIT", "WITHDRAWAL")), self._random.choice(_CUSTOMERS)
-        self._change(kind, account, self._amount_minor(), is_cash=self._random.random() < 0.4)
+        try:
+            self._change(kind, account, self._amount_minor(), is_cash=self._random.random() < 0.4)
+        except FailedPrecondition as refusal:
+            entries = self._cluster.call("GetPayoutEvidence", bank=BANK).entries
+            if refusal.reason != "PAYOUTS_STOPPED" or not any(it.entry.is_reversal for it in entries):
+                raise
 
     def _open_window(self) -> int:
         return self._cluster.call("ListWindows").windows[0].number

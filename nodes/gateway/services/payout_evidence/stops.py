@@ -55,15 +55,22 @@ async def require_no_open_entries(bank: str, state: ReadState) -> None:
 
 
 async def check_cash_payout(change: Transaction, state: GatewayState) -> None:
-    """Raise `FailedPrecondition` for a new withdrawal in cash from an account that an open reversal names."""
+    """Raise `FailedPrecondition` for a new withdrawal in cash of money that a reversal may have recalled."""
     if change.kind is not Kind.WITHDRAWAL or not change.is_cash:
         return
     if change.key in state.coordinator.in_flight or await state.store.load_decisions([change.key]):
         return
-    if recall := (await read_recalls(change.payer_bank, state)).get(account_of(change)):
+    recalls = await read_recalls(change.payer_bank, state)
+    if recall := recalls.get(account_of(change)):
         raise FailedPrecondition(
             f"{describe_entry(recall)} has recalled a top-up of {account_of(change)}: withdraw that amount without"
             " paying it out, and dismiss the reversal under Top-ups, before you pay out any cash",
+            reason="PAYOUTS_STOPPED",
+        )
+    if recall := recalls.get(""):
+        raise FailedPrecondition(
+            f"{describe_entry(recall)} names nobody, so it may have recalled a top-up of {account_of(change)}:"
+            " resolve it under Top-ups before you pay out any cash",
             reason="PAYOUTS_STOPPED",
         )
 

@@ -13,14 +13,16 @@ from fastapi import APIRouter, Path, Query, Request, Response
 
 from interbank import NotFound, PaymentView
 from interbank.deadlines import deadlines
-from interbank.v1 import operator_pb2
+from interbank.v1 import operator_pb2, payout_pb2
 from interbank.v1 import proposal_pb2 as pb
 from nodes.http_server.gateway import Proposed
+from nodes.presentation.payouts import count_open
 from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import load_page, page, receipt
 from nodes.web.base.sessions import CurrentSession, Session
 from nodes.web.base.state import Console, CurrentConsole
 from nodes.web.staff.members.users import find_user
+from nodes.web.staff.money.payouts import read_evidence
 
 _Id = Annotated[str, Path(pattern="^[0-9a-f]{1,32}$")]
 _Transaction = Annotated[str, Query(pattern="^(txn_[A-Za-z0-9_-]+)?$", max_length=200)]
@@ -71,6 +73,21 @@ async def _list(console: Console, session: Session) -> tuple[pb.ListProposalsRes
     return listed, waiting if listed.second_approver else None
 
 
+async def _read_run(console: Console, session: Session, proposal: pb.Proposal) -> dict[str, object]:
+    """Return what a proposal's page says about its payout run, which can change after the proposal was made."""
+    states = pb.PROPOSAL_STATE_WAITING, pb.PROPOSAL_STATE_UNCONFIRMED
+    if not (proposal.payout_run_id and proposal.state in states):
+        return {}
+    try:
+        run = (await session.call(console, payout_pb2.GetPayoutRunRequest(run_id=proposal.payout_run_id))).run
+    except NotFound:  # A plan that is not started is deleted.
+        return {}
+    if run.state == payout_pb2.PAYOUT_RUN_STATE_PLANNED:
+        return {"run": run, "found": await read_evidence(console, session, run.bank)}
+    is_sealed = run.state == payout_pb2.PAYOUT_RUN_STATE_SEALED
+    return {"awaits_download": is_sealed and count_open(run) > 0 and not (run.downloads or run.is_executed)}
+
+
 @router.get("")
 async def list_proposals(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Show the waiting proposals, and the proposals that have ended within the last day."""
@@ -99,7 +116,10 @@ async def show_proposal(
             query = operator_pb2.TracePaymentRequest(payment_id=transaction)
             traced = await session.call(console, query, deadlines.attempt_s)
             payment = PaymentView.from_proto(traced.traces[0].payment)
-    context = {"proposal": proposal, "transaction": transaction, "payment": payment, "waiting_proposals": waiting}
+    context: dict[str, object] = {"proposal": proposal, "transaction": transaction, "payment": payment}
+    context |= {"waiting_proposals": waiting, "found": None, "awaits_download": False}
+    if proposal:
+        context |= await _read_run(console, session, proposal)
     # Replacing a lost phone locks the member out before any decision.
     invited = await find_user(console, session, name) if proposal and (name := proposal.invited_user) else None
     groups = group_steps(proposal.steps, is_ranked=bool(proposal.payout_run_id)) if proposal else []

@@ -2,10 +2,12 @@
 
 import asyncio
 from datetime import date, timedelta
-from unittest.mock import AsyncMock
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, MagicMock
 from uuid import uuid4
 
 import pytest
+from lxml import html
 from msgspec.structs import replace
 
 from interbank.v1 import bank_statement_pb2, proposal_pb2
@@ -33,6 +35,9 @@ from nodes.gateway.services.payouts.freezes import status_change
 from nodes.recovery.bank_transfers import mark_outdated_accounts
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from nodes.storage.gateway_tables import save_payouts, save_truncations
+from nodes.web.base.pages import load_templates
+from nodes.web.staff.money.payouts import show_run
+from nodes.web.staff.oversight.proposals import show_proposal
 from tests.support.every_kind import new_id
 from tests.support.gateway.bank_statements import give_iban, statement_of, transfer
 from tests.support.gateway.desk import DEPOSIT
@@ -306,6 +311,17 @@ async def test_a_recall_stops_the_cash_of_whoever_was_credited_whatever_its_text
     assert treasury.bank.gains() == [200, -5]
 
 
+async def test_a_recall_that_names_nobody_stops_all_cash_until_it_is_resolved(treasury):
+    await treasury.upload(treasury.credit(200, days_ago=1))
+    await treasury.upload(treasury.debit(190, "Recall, less our fee", is_reversal=True))
+    cash = DEPOSIT | {"account": "alice@HDFC", "kind": Kind.WITHDRAWAL, "amount_minor": 5, "is_cash": True}
+    assert await reason_of(treasury.call("ChangeAccount", **cash, actor="root")) == STOPPED
+    await treasury.move("alice", Kind.WITHDRAWAL, 190)
+    await treasury.call("ResolveTransfer", id=(await treasury.evidence()).entries[0].id, **WHY)
+    await treasury.call("ChangeAccount", **cash, actor="root")
+    assert treasury.bank.gains() == [5, 0]
+
+
 @pytest.mark.parametrize("fields", [{}, {"run_id": ""}], ids=["in a run", "owed to a leaver"])
 @pytest.mark.parametrize("method", ["ResolveTransfer", "ResolveTransfers"])
 async def test_the_approver_of_a_recalls_dismissal_sees_the_payout_that_holds_its_money(treasury, fields, method):
@@ -575,3 +591,64 @@ async def test_an_interrupted_proposal_with_a_loss_is_finished(treasury, monkeyp
         assert (await treasury.accept(proposal)).can_finish
     assert ((await treasury.accept(proposal)).state, treasury.bank.gains()) == (DONE, [-OPENING_MINOR, 0])
     assert await treasury.state(payout) is PayoutState.SENT
+
+
+# -- the pages of a run and of its proposal -------------------------------------
+
+PACKAGES = "nodes.web.staff", "nodes.web.staff.money", "nodes.web.staff.oversight", "nodes.web.base"
+
+
+@pytest.fixture
+def visit(desk, monkeypatch):
+    """Return a function that renders a page for olga, and returns its main part."""
+
+    async def call(console, request, timeout_s=None):
+        return await desk.call(desk.olga, type(request).__name__.removesuffix("Request"), request)
+
+    async def pages(console, request, timeout_s=None):
+        yield await call(console, request)
+
+    async def visit(handler, subject_id):
+        response = await handler(request, console, session, subject_id)
+        return html.fromstring(response.body.decode()).cssselect("main")[0]
+
+    monkeypatch.setattr("nodes.web.staff.money.payouts._name_periods", AsyncMock(return_value={}))
+    session = SimpleNamespace(
+        user="olga", role="operator", csrf_token="", is_cashier=False, call=call, pages=pages
+    )
+    console = MagicMock(config=MagicMock(banks=["HDFC"], currency="INR", time_zone="UTC"))
+    request = MagicMock(headers={}, url=SimpleNamespace(path="/"))
+    request.app.state.console, request.app.state.templates = console, load_templates(*PACKAGES)
+    request.state.session = session
+    return visit
+
+
+@pytest.mark.slow
+async def test_a_run_is_neither_offered_nor_accepted_while_a_recall_stops_it(treasury, visit):
+    async def find(handler, subject_id, action):
+        page = await visit(handler, subject_id)
+        return bool(page.cssselect(".stopped a")), bool(page.cssselect(f"form[action$='/{action}']"))
+
+    async def find_in_both():
+        return {await find(show_proposal, proposal.id, "accept"), await find(show_run, run_id, "start")}
+
+    proposal = await treasury.desk.propose("StartPayoutRun", run_id=await treasury.plan())
+    run_id = (await treasury.call("PlanPayoutRun", bank="HDFC", actor="root")).run.id
+    assert await find_in_both() == {(False, True)}
+    await recall_top_up(treasury)
+    assert await find_in_both() == {(True, False)}
+    await treasury.call("ResolveTransfer", id=(await treasury.evidence()).entries[0].id, **WHY)
+    assert await find_in_both() == {(False, True)}
+
+
+@pytest.mark.slow
+async def test_an_abandoned_runs_proposal_asks_for_the_download_until_it_is_made(treasury, visit, monkeypatch):
+    proposal = await treasury.desk.propose("StartPayoutRun", run_id=(run_id := await treasury.plan()))
+    with monkeypatch.context() as patch:
+        patch.setattr("nodes.gateway.services.payouts.runs._seal", AsyncMock(side_effect=Unavailable("crash")))
+        assert (await treasury.accept(proposal)).can_finish
+    assert not (await visit(show_proposal, proposal.id)).cssselect("#not-downloaded")
+    await treasury.desk.call(treasury.desk.olga, "RejectProposal", id=proposal.id)
+    assert (await visit(show_proposal, proposal.id)).cssselect("#not-downloaded")
+    await treasury.call("DownloadPayoutFile", run_id=run_id, actor="root")
+    assert not (await visit(show_proposal, proposal.id)).cssselect("#not-downloaded")
