@@ -113,9 +113,18 @@ def test_a_start_does_not_wait_for_a_commit_log_that_cannot_be_read(paid, tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("extra", "status"), [("", "warn"), ("demo: true", "ok"), ("gateway: {commit_log: /dev/other-disk}", "ok")]
+    ("extra", "is_in_memory", "status"),
+    [
+        ("", False, "warn"),
+        ("demo: true", False, "ok"),
+        ("gateway: {commit_log: /dev/other-disk}", False, "ok"),
+        ("gateway: {commit_log: /dev/other-disk}", True, "warn"),
+    ],
 )
-def test_doctor_warns_if_one_disk_contains_both_the_databases_and_the_commit_log(folder, extra, status):
+def test_doctor_warns_if_one_disk_contains_both_the_databases_and_the_commit_log(
+    folder, monkeypatch, extra, is_in_memory, status
+):
+    monkeypatch.setattr("orchestrator.admin.storage.disks.is_in_memory", lambda _: is_in_memory)
     configure(folder, "HDFC", extra=extra)
     assert next(result.status for result in run_checks(folder) if result.check == "commit log") == status
 

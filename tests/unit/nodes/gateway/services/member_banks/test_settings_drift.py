@@ -31,7 +31,8 @@ FORGED = {
         "bypass_proxy": True,
     },
 }
-NOT_SETTINGS = {"name", "banks", "providers", "currency", "dry_run", "actor", "start_id", "trust_addresses"}
+NOT_SETTINGS = {"name", "banks", "providers", "currency", "dry_run", "actor", "start_id"}
+NOT_SETTINGS |= {"trust_addresses", "keep_bank_addresses"}
 
 
 def declare(**fields):

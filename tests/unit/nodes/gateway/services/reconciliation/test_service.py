@@ -251,7 +251,8 @@ async def test_a_month_is_explained_to_the_cent_and_never_changes_after_its_clos
     await office.close()
     await office.credit(waiting, "bob", is_interrupted=True)
     for _ in range(4):
-        await office.pay("desk", "cafe", 1)
+        await office.pay("desk", "bob", 1)
+        await office.pay("bob", "cafe", 1)
     office.today = 3
     await office.gateway.change("cafe", remove_merchant=True)
     await office.gateway.change("desk", merchant={"name": "Desk"})
@@ -374,7 +375,8 @@ async def test_the_figures_are_of_one_moment_while_payments_deposits_and_imports
 
     async def interleave(function):
         if (step := next(steps)) < 60:
-            await office.pay("desk", "cafe", 1)
+            await office.pay("desk", "bob", 1)
+            await office.pay("bob", "cafe", 1)
             await office.deposit("desk", 1)
             if step % 8 == 0 and entries[1:]:
                 await office.credit(entries.pop(), "bob")
