@@ -262,7 +262,7 @@ def test_an_operator_is_demoted_and_the_audit_log_says_who_did_that_and_why(clus
 
 
 def test_a_users_mandates_and_keys_are_listed_and_securing_reports_what_has_ended(cluster, operate, monkeypatch):
-    monkeypatch.setattr("orchestrator.admin.client._MANDATES_PAGE", 1)
+    monkeypatch.setattr("orchestrator.cli.users._MANDATES_PAGE", 1)
     terms, mandates = MandateTerms(per_charge_minor=200, per_period_minor=900, period="month"), set()
     with cluster.client("shop") as shop, cluster.client("bob") as bob:
         for _ in range(2):
