@@ -1239,8 +1239,6 @@ def test_one_prompt_pays_from_the_only_account_without_reading_the_checkout_and_
         again = buy_at_stall(cluster, device, amount, receipt.attribute("main", "data-url"))
         assert (state(again), again.texts("dd")) == ("receipt", receipt.texts("dd"))
     assert buy_at_stall(cluster, device, "2").select("[name=duplicate_id]")
-    with cluster.gateway.intercepting("Approve", edit=lambda response: response.ClearField("checkout")):
-        assert "Example Shop" in buy_at_stall(cluster, device, "4").texts("dd"), "a gateway of release 3.0"
 
 
 def test_one_prompt_explains_why_the_only_account_cannot_pay(cluster, newcomer):

@@ -121,6 +121,8 @@ async def _import_statement(request: Request, console: Console, session: Session
             order.earlier_cash_minor = _read_amount(form, "earlier_cash", parse_amount, currency)
         done = await session.call(console, order, timeout_s)
         transfers = done.transfers
+    elif "previewed" in form and not (refusal or preview.has_news):
+        is_done = True  # The page repeats a confirmation whose answer was lost, and that import has left nothing.
     context: dict[str, object] = {"statement": statement, "preview": preview}
     context |= {"closing": bank_transfers.closing_part(statement), "earlier_cash": form.get("earlier_cash", "")}
     context |= {"groups": bank_transfers.group_transfers(transfers), "fingerprint": fingerprint}
