@@ -179,6 +179,8 @@ def test_no_file_contains_a_secret_except_the_one_where_it_belongs(scenario):
             owner = "gateway" if "commit-log" in path.parts else path.name.partition(".db")[0]
             is_kept = name == "a memo" and owner in ("gateway", "outbox")
             is_kept |= name.startswith(("the hash of", "an order's")) and owner == "gateway"
+            # This is the copy of users.json from which the commit log's directory is brought up to date.
+            is_kept |= name.startswith("the hash of") and path == scenario.cluster.folder / "state/settings"
             if secret in content and not is_kept:
                 found.append(f"{name} in {path.relative_to(scenario.cluster.folder)}")
     assert not found
