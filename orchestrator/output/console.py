@@ -106,8 +106,9 @@ def _draw_on_terminal(padded_rows: Iterable[Sequence[str]], widths: Sequence[int
                 lines = [_join([*cells[:-1], first.plain])]
                 lines += [(" " * indent + part.plain).rstrip() for part in rest]
             lines = fit_terminal(lines)
-        if number == 0 and "".join(cells).isupper() and console.color_system:
-            lines = [click.style(line, bold=True) for line in lines]
+        # A header that does not fit stays plain, because wrapping it again would split its escape sequences.
+        if number == 0 and len(lines) == 1 and "".join(cells).isupper() and console.color_system:
+            lines = [click.style(lines[0], bold=True)]
         yield from lines
 
 
