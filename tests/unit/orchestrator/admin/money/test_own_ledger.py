@@ -30,6 +30,7 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.certificates import ensure_certificates
 from tests.support.cluster_files import set_database
 from tests.support.every_kind import opening
+from tests.support.fake_admin import FakeAdmin
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
 from tests.support.recovery import declare_in_file, open_store, rebuild_gateway, recover_files
 
@@ -158,7 +159,7 @@ def test_a_migration_carries_the_outbox(folder, run, postgres):
 
 @pytest.fixture
 def bank(folder, monkeypatch):
-    client = Mock()
+    client = FakeAdmin(Reconcile=Mock(), GetStatus=Mock())
     for module in (admin_client, reconcile):
         monkeypatch.setattr(module, "connect_bank", lambda *_: nullcontext(client))
     return client
@@ -174,7 +175,7 @@ def bank(folder, monkeypatch):
     ],
 )
 def test_whatever_is_not_known_to_agree_fails_the_audit_and_the_command(folder, bank, run, answer, finding):
-    bank.reconcile.side_effect = [answer, answer]
+    bank.Reconcile.side_effect = [answer, answer]
     [found] = reconcile.audit_own_ledger(load_config(folder.config), "SBI")
     assert finding in found.message
     assert run("reconcile", "SBI").code == 1
@@ -184,20 +185,20 @@ def test_differences_that_have_changed_are_shown_and_confirmed_again(bank):
     changed, corrected = (
         ReconcileResponse(difference_count=2, digest="2", is_corrected=each) for each in (False, True)
     )
-    bank.reconcile.side_effect = [DIFFERENT, changed, corrected, ReconcileResponse(unapplied_minor={"bob": "-9"})]
+    bank.Reconcile.side_effect = [DIFFERENT, changed, corrected, ReconcileResponse(unapplied_minor={"bob": "-9"})]
     shown = []
     correction = reconcile.correct_ledger(bank, shown.append, actor="eve", reason="restored")
     assert (shown, correction.unapplied_minor) == ([DIFFERENT, changed], {"bob": -9})
-    assert [call.kwargs.get("digest") for call in bank.reconcile.call_args_list] == [None, "1", "2", None]
+    assert [call.args[0].digest for call in bank.Reconcile.call_args_list] == ["", "1", "2", ""]
 
 
 @pytest.mark.parametrize(("oldest_ms", "corrections"), [(100, 0), (60_000, 1)])
 def test_the_command_corrects_an_outbox_that_is_stuck_although_nothing_differs(bank, oldest_ms, corrections):
-    bank.status.return_value.bank.own_ledger.oldest_ms = oldest_ms
-    bank.reconcile.side_effect = lambda correct=False, **_: ReconcileResponse(is_corrected=correct)
+    bank.GetStatus.return_value.bank.own_ledger.oldest_ms = oldest_ms
+    bank.Reconcile.side_effect = lambda request: ReconcileResponse(is_corrected=request.correct)
     shown = []
     reconcile.correct_ledger(bank, shown.append, actor="eve", reason="stuck")
-    assert len(shown) == sum("correct" in call.kwargs for call in bank.reconcile.call_args_list) == corrections
+    assert len(shown) == sum(call.args[0].correct for call in bank.Reconcile.call_args_list) == corrections
 
 
 def test_an_amount_that_is_no_integer_is_rejected():
@@ -212,7 +213,7 @@ def test_a_correction_is_shown_and_confirmed_and_reports_only_what_is_newly_unap
     differences = [{"account": "bob", "missing_minor": "-900"}, {"account": "eve", "missing_minor": "5"}]
     before = {"differences": differences, "difference_count": 2, "unapplied_minor": {"bob": "-1", "dan": "3"}}
     after = ReconcileResponse(unapplied_minor={"bob": "-901", "dan": "3"})
-    bank.reconcile.side_effect = [
+    bank.Reconcile.side_effect = [
         ReconcileResponse(**before),
         ReconcileResponse(**before, is_corrected=True),
         after,
@@ -221,7 +222,7 @@ def test_a_correction_is_shown_and_confirmed_and_reports_only_what_is_newly_unap
     code, stdout, stderr = run("reconcile", "SBI", "--correct", "--reason", "restored", "-o", "json")
     assert "bob -₹9.00 eve +₹0.05" in " ".join(stderr.split())
     assert all(part in stderr for part in ("₹0.03 in place of dan", "debited ₹9.00", "must settle"))
-    assert (code, bank.reconcile.call_count) == ((0, 3) if reply == "y\n" else (1, 1))
+    assert (code, bank.Reconcile.call_count) == ((0, 3) if reply == "y\n" else (1, 1))
     if not code:
         report = json.loads(stdout)
         assert (report["corrected_minor"], report["differences_minor"]) == ({"bob": -900, "eve": 5}, {})
