@@ -154,13 +154,14 @@ _ROLES = {**dict.fromkeys(OPENING_BALANCES, Role.CUSTOMER), AUDITOR: Role.AUDITO
 PASSWORD_HASH = hash_password("alice123")
 _ORIGINS = ("https://shop.example",)
 FLOAT_MINOR = 5
+# Both customers are cashiers, because a cashier cannot pay any other merchant.
 USERS = [
     DeclaredUser(
         name,
         role,
         PASSWORD_HASH,
         dict.fromkeys(BANKS, OPENING_BALANCES[name]),
-        merchant=Merchant(name, _ORIGINS, is_cashier=name == "bob", float_minor=FLOAT_MINOR * (name == "bob")),
+        merchant=Merchant(name, _ORIGINS, is_cashier=True, float_minor=FLOAT_MINOR * (name == "bob")),
     )
     if role is Role.CUSTOMER
     else DeclaredUser(name, role, PASSWORD_HASH)
