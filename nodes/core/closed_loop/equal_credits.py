@@ -11,8 +11,8 @@ not confirm. That is a credit:
 
 Members repeat their top-ups, so in the last two cases, two different references of the bank settle the doubt.
 
-A credit can also move far beyond days that may be missing. Such days are common, so a later part is doubted only
-for a credit from before them that has the same reference of the bank.
+A credit can also move beyond the part that follows days that may be missing. Such days are common, so a later part
+is doubted only for a credit from before them that has the same reference of the bank, or that is close in date.
 """
 
 from collections import defaultdict
@@ -25,6 +25,8 @@ from nodes.core.closed_loop.statement_parts import Part
 
 _CORRECTION_DAYS = 90
 """For how long a correction or a skipped day is recent. It must not hold up repeated top-ups for ever."""
+_MOVED_DAYS = 14
+"""How far a bank may move a credit that has no reference of its own. A monthly top-up is further from the last."""
 
 
 class NewCredits(NamedTuple):
@@ -71,20 +73,28 @@ def find_doubted(
         bank_keys = defaultdict[object, set[str]](set)
         for record in unconfirmed:
             bank_keys[_undated(record)].add(bank_key_of(record))
-        before_gap = {
-            (_undated(record), bank_key_of(record))
-            for record in records
-            if record.booking_date <= part.skipped_through and record.id not in part.part_ids
-        }
+        before_gap = defaultdict[object, list[BankTransfer]](list)
+        for record in records:
+            if record.booking_date <= part.skipped_through and record.id not in part.part_ids:
+                before_gap[_undated(record)].append(record)
         for credit in part.credits:
             undated, bank_key = _undated(credit), bank_key_of(credit)
-            has_crossed_gap = bool(bank_key) and (undated, bank_key) in before_gap
+            has_crossed_gap = any(
+                _may_have_crossed(it, credit, part.skipped_through) for it in before_gap[undated]
+            )
             if has_crossed_gap or undated in lacked or _may_be_among(bank_key, bank_keys[undated]):
                 yield credit.id
 
 
 def _undated(transfer: BankTransfer) -> tuple[int, str, str]:
     return transfer.signed_minor, transfer.currency, transfer.reference
+
+
+def _may_have_crossed(record: BankTransfer, credit: BankTransfer, gap_date: str) -> bool:
+    old_key, new_key = bank_key_of(record), bank_key_of(credit)
+    if old_key and new_key:
+        return old_key == new_key
+    return gap_date < credit.booking_date <= add_days(record.booking_date, _MOVED_DAYS)
 
 
 def _may_be_among(bank_key: str, others: Collection[str]) -> bool:

@@ -451,6 +451,27 @@ def test_a_skipped_credit_does_not_hide_an_equal_one_that_has_moved(numbers, ban
 
 
 @pytest.mark.parametrize(
+    ("day", "bank_references", "expected"),
+    [
+        (7, ("", ""), "D"),
+        (7, ("1", ""), "D"),
+        (7, ("", "1"), "D"),
+        (7, ("1", "2"), "N"),
+        (18, ("", ""), "D"),
+        (19, ("", ""), "N"),
+        (19, ("1", "1"), "D"),
+    ],
+)
+def test_an_entry_that_has_moved_beyond_a_skipped_day_and_the_next_is_not_credited(day, bank_references, expected):
+    first, second = (
+        entry("anna", 12, on, bank_reference=it) for on, it in zip((4, day), bank_references, strict=True)
+    )
+    (account := Account()).upload(daily(4, 0, first))
+    assert account.upload(daily(6, opening_minor=12)) == ""
+    assert account.upload(daily(day, 0, second, opening_minor=12, opening_date="2027-01-06")) == expected
+
+
+@pytest.mark.parametrize(
     "moved", [part(50, entry("anna", 30, 7)), part(30, entry("carl", 30, 5))], ids=["forwards", "backwards"]
 )
 def test_a_moved_entry_that_fills_a_gap_in_place_of_an_equal_one_is_not_credited(moved):
