@@ -122,6 +122,11 @@ def parse_amount(amount: str | Decimal, currency: str) -> int:
     return minor
 
 
+def own_units(currency: str) -> list[str]:
+    """Return the code and the symbols that may be written beside an amount in ``currency``, in lower case."""
+    return f"{currency} {_SYMBOLS.get(currency, '')} {_LOCAL_SYMBOLS.get(currency, '')}".lower().split()
+
+
 def _decimal_to_text(amount: Decimal) -> str:
     """Return plain digits without trailing zeros. Unlike arithmetic, this ignores the caller's precision."""
     if not amount.is_finite() or amount.is_signed() or abs(amount.adjusted()) > _TEXT_MAX:
@@ -136,9 +141,8 @@ def _split_number(text: str, currency: str) -> tuple[str, str]:
     if parts is None:
         raise _not_an_amount(text, text)
     number = parts["number"]
-    own_units = f"{currency} {_SYMBOLS.get(currency, '')} {_LOCAL_SYMBOLS.get(currency, '')}".lower().split()
     for unit in filter(None, parts.group("before", "after")):
-        if unit.lower() not in own_units:
+        if unit.lower() not in own_units(currency):
             raise ValueError(
                 f"{quote(text)} is not an amount in {currency}: {unit!r} is not its code or symbol;"
                 f" write the amount in {currency}, in digits"
