@@ -1,10 +1,9 @@
-"""Handles untrusted text by decoding files, validating memos, and escaping text for terminals and spreadsheets.
+"""Handles untrusted text by validating memos, and by escaping text for terminals and spreadsheets.
 
 Characters are classified by fixed ranges, because the version of the Unicode database depends on the version of
 Python.
 """
 
-import codecs
 import re
 import unicodedata
 
@@ -61,23 +60,3 @@ def describe_character(character: str) -> str:
 def quote(text: str) -> str:
     """Return rejected input for an error message: quoted, shortened, and with invisible characters escaped."""
     return repr(text[:_QUOTED_MAX]) + ("..." if len(text) > _QUOTED_MAX else "")
-
-
-def detect_encoding(start: bytes) -> str:
-    """Return the codec for text that begins with ``start``. Windows PowerShell writes UTF-16 with a BOM."""
-    return "utf-16" if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
-
-
-def decode_text(content: bytes) -> str:
-    """Decode a UTF-8 or UTF-16 file, remove any byte order mark, and convert its line endings to LF.
-
-    Raises UnicodeError, a subclass of ValueError, for any other encoding. The error message is written to follow
-    the words "the file".
-    """
-    try:
-        text = content.decode(detect_encoding(content))
-    except UnicodeDecodeError as error:
-        raise UnicodeError(f"is not UTF-8 text at byte {error.start}; save it as UTF-8") from None
-    if "\0" in text:  # UTF-32, or UTF-16 without a byte order mark
-        raise UnicodeError("is not UTF-8 text: it contains NUL bytes; save it as UTF-8")
-    return text.replace("\r\n", "\n").replace("\r", "\n")

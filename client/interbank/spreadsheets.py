@@ -5,7 +5,8 @@ import io
 import re
 from collections.abc import Collection, Iterator, Sequence
 
-from interbank.sanitize import detect_encoding, quote
+from interbank.sanitize import quote
+from interbank.text_files import marked_encoding
 
 _CHUNK_CHARACTERS = 65_535
 _ENCODING_NAME = re.compile(r"[\w.: -]{1,40}", re.ASCII)
@@ -147,7 +148,7 @@ def choose_encoding(content: bytes, stated: str = "", option: str = "") -> str:
     An XML file must be in UTF-8, UTF-16, ISO 8859 or one of the code pages Windows-1250 to 1258, and must not
     declare any other encoding.
     """
-    own = _WIDE_ENCODINGS.get(content[:4], detect_encoding(content))
+    own = _WIDE_ENCODINGS.get(content[:4], marked_encoding(content) or "utf-8-sig")
     # A declaration that can be read as ASCII is not in UTF-16, although .NET programs often claim so.
     if (declared := _DECLARATION.match(content[:200])) and declared[1].lower() != b"utf-16":
         own = declared[1].decode()

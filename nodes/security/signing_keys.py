@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_public_key,
 )
 
-from interbank.sanitize import decode_text
+from interbank.text_files import decode_file
 from interbank.tls import check_key_permissions
 from nodes.common.errors import ConfigError
 
@@ -70,7 +70,7 @@ def load_token_key(path: Path) -> ec.EllipticCurvePrivateKey:
     if problem := check_key_permissions(path, status):
         raise ConfigError(f"the token key {problem}, or {_HOW_TO_REPLACE}")
     try:
-        key = load_pem_private_key(decode_text(pem).encode(), password=None)
+        key = load_pem_private_key(decode_file(pem).encode(), password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
         raise ConfigError(f"{path} is not an unencrypted PEM private key: {_HOW_TO_REPLACE}") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not isinstance(key.curve, ec.SECP256R1):

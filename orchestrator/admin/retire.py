@@ -12,7 +12,7 @@ import yaml
 from interbank import ClientError
 from interbank.deadlines import deadlines
 from interbank.names import Identity, PeerKind
-from interbank.sanitize import decode_text
+from interbank.text_files import decode_file
 from interbank.v1 import admin_pb2 as pb
 from interbank.v1.operator_pb2 import GetStatusRequest
 from nodes.common.errors import CommandError
@@ -71,7 +71,7 @@ def _check_own_ledger(config: ClusterConfig, bank: str) -> list[pb.RetirementObs
 
 def _list_as_retired(config: ClusterConfig, bank: str) -> str:
     """Return the text of cluster.yaml with ``bank`` in ``retired_banks``, and with all comments preserved."""
-    text, names = decode_text(config.folder.config.read_bytes()), [*config.retired_banks, bank]
+    text, names = decode_file(config.folder.config.read_bytes()), [*config.retired_banks, bank]
     if bank in config.retired_banks:
         return text
     line = f"retired_banks: [{', '.join(names)}]"

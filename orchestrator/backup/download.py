@@ -10,7 +10,7 @@ from pathlib import Path
 import yaml
 from msgspec import structs
 
-from interbank.sanitize import decode_text
+from interbank.text_files import decode_file
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.common.location import MANIFEST
@@ -55,7 +55,7 @@ def download_apart(folder: ClusterFolder, keys: Keys, options: RecoveryOptions, 
     ``folder`` is only read. Raises `CommandError` or OSError.
     """
     salvage = _fetch(folder, keys, options, site)
-    text = _replace_setting(decode_text(site.config.read_bytes()), "gateway", "commit_log", COMMIT_LOG)
+    text = _replace_setting(decode_file(site.config.read_bytes()), "gateway", "commit_log", COMMIT_LOG)
     atomic_write(site.config, _replace_setting(text, "backups", "directory", site.backups.name).encode())
     return salvage
 

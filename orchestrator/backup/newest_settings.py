@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from interbank import __version__
-from interbank.sanitize import decode_text
+from interbank.text_files import decode_file
 from nodes.common.errors import CommandError
 from nodes.recovery.manifest import Backup
 from orchestrator.config.applied_settings import AppliedSettings, read_settings
@@ -35,7 +35,7 @@ def choose_settings(
     stored = _rename_connectors(backup.read(folder.config_name))
     newest = AppliedSettings(manifest.created_at_us, manifest.release, stored)
     source, notes = None, []
-    config = parse_config(decode_text(newest.config), folder.config)
+    config = parse_config(decode_file(newest.config), folder.config)
     for directory in (folder.state, *downloaded, *(log.folder for log in config.commit_logs(folder))):
         path = directory / APPLIED_SETTINGS
         try:
@@ -56,7 +56,7 @@ def choose_settings(
 def _rename_connectors(config: bytes) -> bytes:
     """Give a backup's cluster.yaml the present names of its connectors, since nobody can edit a signed file."""
     for former, present in RENAMED_CONNECTORS.items():
-        if former in (text := decode_text(config)):
+        if former in (text := decode_file(config)):
             config = text.replace(former, present).encode()
     return config
 

@@ -21,7 +21,7 @@ from interbank.names import (
     is_user_name,
     parse_transaction_id,
 )
-from interbank.sanitize import decode_text
+from interbank.text_files import decode_file
 from nodes.common.durations import parse_duration
 from nodes.common.errors import CommandError, ConfigError
 from nodes.common.local_time import set_zone
@@ -259,7 +259,7 @@ def _read_password(_: click.Context, __: click.Parameter, file: Path | None) -> 
 def decode_password(content: bytes, source: str) -> str:
     """Return the first line of a password file or pipe. Raises a `CommandError` that mentions ``source``."""
     try:
-        return decode_text(content).partition("\n")[0]
+        return decode_file(content).partition("\n")[0]
     except UnicodeError as error:
         raise CommandError(f"{source} {error}") from error
 

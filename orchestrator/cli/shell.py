@@ -12,7 +12,7 @@ import click
 
 from interbank.deadlines import deadlines
 from interbank.names import fold_user
-from interbank.sanitize import detect_encoding
+from interbank.text_files import marked_encoding
 from nodes.common.errors import CommandError
 from orchestrator.cli.options import DURATION, folder_option, password_option
 from orchestrator.config.paths import ClusterFolder
@@ -194,7 +194,7 @@ def _read_stdin() -> Iterator[str]:
     """Yield the lines of stdin. Invalid UTF-8 is kept, so that the parser rejects only its line."""
     if isinstance(sys.stdin, io.TextIOWrapper):
         start = sys.stdin.buffer.peek(2) if isinstance(sys.stdin.buffer, io.BufferedReader) else b""
-        sys.stdin.reconfigure(encoding=detect_encoding(start), errors="surrogateescape")
+        sys.stdin.reconfigure(encoding=marked_encoding(start) or "utf-8", errors="surrogateescape")
     try:
         for line in sys.stdin:
             yield line.rstrip("\r\n")

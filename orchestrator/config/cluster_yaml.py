@@ -5,7 +5,7 @@ from pathlib import Path
 
 from pydantic import BaseModel, ValidationError
 
-from interbank.sanitize import decode_text
+from interbank.text_files import decode_file
 from nodes.common.errors import ConfigError
 from nodes.core.process_names import API, CONSOLE, LEDGER, POSTGRES
 from orchestrator.config.cross_checks import check_sections, check_settings
@@ -33,7 +33,7 @@ def load_config(path: Path) -> ClusterConfig:
     """Read and validate cluster.yaml, and make the path in ``users`` absolute. Raises `ConfigError`."""
     path = path.absolute()
     try:
-        text = decode_text(path.read_bytes())
+        text = decode_file(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
     except UnicodeError as error:

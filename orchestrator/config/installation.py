@@ -8,7 +8,7 @@ from typing import Any
 
 import yaml
 
-from interbank.sanitize import decode_text
+from interbank.text_files import decode_file
 from nodes.common.errors import CommandError, ConfigError
 from orchestrator.config import alert_urls, offsite_address
 from orchestrator.config.cluster_yaml import parse_config
@@ -91,7 +91,7 @@ class Installation:
 
     def list_differences(self, config: Path) -> list[str]:
         """Return the options that a valid cluster.yaml contradicts. Raises `CommandError` as `render` does."""
-        texts = self.render(config.parent), decode_text(config.read_bytes())
+        texts = self.render(config.parent), decode_file(config.read_bytes())
         wanted, found = (yaml.load(text, yaml.BaseLoader) for text in texts)  # noqa: S506 - It creates only strings.
         if wanted["banks"].keys() != found.get("banks", {}).keys():
             return ["--bank"]

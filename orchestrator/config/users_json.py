@@ -24,7 +24,7 @@ from pydantic_core import ErrorDetails
 
 from interbank.money import parse_amount
 from interbank.names import USER_NAME_RULE, fold_user, is_user_name, normalize_bank, normalize_iban, normalize_user
-from interbank.sanitize import decode_text
+from interbank.text_files import decode_file
 from nodes.common.errors import ConfigError, ConfigIssue
 from nodes.core.limits import UserLimits
 from nodes.core.roles import Role
@@ -55,7 +55,7 @@ _MESSAGES = {
 def read_users_file(path: Path) -> str:
     """Return the text of a users file. Raises `ConfigError` if the file cannot be read or decoded."""
     try:
-        return decode_text(path.read_bytes())
+        return decode_file(path.read_bytes())
     except FileNotFoundError as error:
         raise ConfigError(
             f"{path}: is missing: restore the file (every backup contains a copy),"

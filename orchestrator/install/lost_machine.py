@@ -16,7 +16,8 @@ from typing import NamedTuple
 
 import click
 
-from interbank.sanitize import decode_text, escape_unprintable
+from interbank.sanitize import escape_unprintable
+from interbank.text_files import decode_file
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.recovery.manifest import find_backups
@@ -81,7 +82,7 @@ def preview(folder: ClusterFolder, keys: Keys, manifests: bytes | None) -> Previ
                 restic.run("restore", newest_log.id, *options, timeout_s=TRANSFER_TIMEOUT_S)
         text = choose_settings(folder, backups[0], keys.backup, logs.glob("*")).settings.config
     config = (
-        load_config(folder.config) if folder.config.exists() else parse_config(decode_text(text), folder.config)
+        load_config(folder.config) if folder.config.exists() else parse_config(decode_file(text), folder.config)
     )
     return Preview(config, snapshots[-1] if snapshots else None)
 

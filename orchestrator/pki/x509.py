@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import NameOID
 
-from interbank.sanitize import decode_text
+from interbank.text_files import decode_file
 from interbank.tls import PRIVATE_KEY_BLOCK
 from nodes.common.failpoints import failpoint
 from nodes.common.files import atomic_write
@@ -166,7 +166,7 @@ def certificate_pem(*certificates: x509.Certificate) -> bytes:
 def load_certificates(path: Path) -> list[x509.Certificate]:
     """Return the certificates in a file."""
     try:
-        return x509.load_pem_x509_certificates(decode_text(path.read_bytes()).encode())
+        return x509.load_pem_x509_certificates(decode_file(path.read_bytes()).encode())
     except (FileNotFoundError, ValueError):
         return []
 
@@ -179,7 +179,7 @@ def load_certificate(path: Path) -> x509.Certificate | None:
 def load_keys(path: Path) -> list[PrivateKey]:
     """Return the elliptic curve keys in a file, or an empty list if any key in the file is malformed."""
     try:
-        blocks = PRIVATE_KEY_BLOCK.findall(decode_text(path.read_bytes()).encode())
+        blocks = PRIVATE_KEY_BLOCK.findall(decode_file(path.read_bytes()).encode())
         keys = [serialization.load_pem_private_key(block, password=None) for block in blocks]
     except (FileNotFoundError, ValueError, TypeError):
         return []

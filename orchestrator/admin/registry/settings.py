@@ -6,7 +6,7 @@ from copy import deepcopy
 
 from interbank.deadlines import deadlines
 from interbank.money import parse_amount
-from interbank.sanitize import decode_text
+from interbank.text_files import decode_file
 from interbank.v1 import admin_pb2 as pb
 from nodes.common.errors import CommandError, ConfigError
 from nodes.common.files import atomic_write
@@ -68,7 +68,7 @@ def list_changed_elsewhere(config: ClusterConfig, gateway: AdminClient) -> set[s
     """Return the settings that the gateway no longer has as this operator's directory last knew them."""
     if not config.folder.exported_config.exists():
         return set()
-    known = parse_config(decode_text(config.folder.exported_config.read_bytes()), config.folder.config)
+    known = parse_config(decode_file(config.folder.exported_config.read_bytes()), config.folder.config)
     plan = gateway.call(declare_settings(known, "operator"), deadlines.slow_call_s)
     return {change.name for change in plan.changes}
 

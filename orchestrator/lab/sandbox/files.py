@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import yaml
 
-from interbank.sanitize import decode_text
+from interbank.text_files import decode_file
 from nodes.common.errors import CommandError
 from nodes.security.passwords import hash_password, verify_password
 from orchestrator.config.cluster_yaml import load_config, parse_config
@@ -58,7 +58,7 @@ def _find_obstacle(config: ClusterConfig) -> str | None:
 
 
 def _adapt_settings(config: ClusterConfig, webhook_networks: Sequence[str]) -> str:
-    settings = YamlDocument(decode_text(config.folder.config.read_bytes())).content
+    settings = YamlDocument(decode_file(config.folder.config.read_bytes())).content
     for name in ("api", "console"):
         settings.setdefault(name, {"address": f"localhost:{reserve_port()}"})
     settings["api"].setdefault("webhooks", {"allow": list(webhook_networks)})

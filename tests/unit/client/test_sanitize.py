@@ -2,7 +2,7 @@
 
 import pytest
 
-from interbank.sanitize import decode_text, escape_unprintable, validate_memo
+from interbank.sanitize import escape_unprintable, validate_memo
 from nodes.audit.reconcile import Finding
 
 
@@ -52,14 +52,3 @@ def test_what_people_type_is_a_valid_memo_and_shown_as_it_is(memo):
 def test_a_rejected_memo_names_the_character(character, name):
     with pytest.raises(ValueError, match=rf"U\+{name} at position 2"):
         validate_memo(f"a{character}")
-
-
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
-def test_a_file_may_have_a_byte_order_mark_and_crlf(encoding):
-    assert decode_text("\ufeffKč\r\nb\r\n".encode(encoding)) == "Kč\nb\n"
-
-
-@pytest.mark.parametrize(("text", "encoding"), [("Kč", "cp1250"), ("ab", "utf-32"), ("ab", "utf-16-le")])
-def test_other_encodings_are_rejected(text, encoding):
-    with pytest.raises(UnicodeError, match="save it as UTF-8"):
-        decode_text(text.encode(encoding))

@@ -175,7 +175,7 @@ def test_an_unreadable_file_is_named_with_the_remedy(tmp_path):
     with pytest.raises(ConfigError, match="cannot be read: Is a directory"):
         read_users_file(tmp_path)
     path.write_bytes(b'{"users": [\xff]}')
-    with pytest.raises(ConfigError, match="not UTF-8 text at byte 11"):
+    with pytest.raises(ConfigError, match="not UTF-8 text in line 1"):
         read_users_file(path)
 
 
