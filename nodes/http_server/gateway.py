@@ -16,6 +16,7 @@ from interbank.tls import Tls, dial
 from interbank.v1 import passkey_pb2, proposal_pb2
 from nodes.common.tasks import cancel_all
 from nodes.http_server.problems import Problem
+from nodes.rpc import bulk
 from nodes.rpc.calls import Response, StreamRequest, UnaryRequest, bind_method
 
 Metadata = tuple[tuple[str, str], ...]
@@ -100,8 +101,13 @@ class Gateway:
         Without credentials in ``metadata``, the caller is this node itself. The default timeout suits a query, or
         a change that involves no bank.
         """
+        timeout_s = timeout_s or default_deadline_s(request)
+        response: Response
         with self.connect() as pooled:
-            response: Response = await pooled.start(request, metadata, timeout_s or default_deadline_s(request))
+            if bulk.needs_parts(request):
+                response = await bulk.call(pooled.channel, request, timeout=timeout_s, metadata=metadata)
+            else:
+                response = await pooled.start(request, metadata, timeout_s)
         return response
 
     @contextmanager

@@ -9,7 +9,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
-from functools import cache
+from functools import cache, partial
 from typing import Any, NoReturn, cast
 
 import grpc
@@ -22,6 +22,7 @@ from interbank.connection import REQUEST_ID_KEY
 from interbank.tls import REPLICA_PING_TIMEOUT_S, Tls, dial
 from nodes.common.tasks import cancel_all
 from nodes.replica.router import Route, RouteLost, Router, idempotency_of
+from nodes.rpc import bulk
 from nodes.rpc.call_batcher import CallBatcher, StreamLost
 from nodes.rpc.context import (
     DEVICE_TOKEN_KEY,
@@ -96,6 +97,8 @@ class _LeaderClient:
             if call.is_streaming:
                 await self._forward_stream(call, metadata)
                 return None
+            if call.is_in_parts:
+                return await self._forward_parts(call, metadata)
             request = require_decoded(call.request).SerializeToString()
             if idempotency_of(call.method) == MethodOptions.IDEMPOTENT:
                 result = await self._batcher.call(
@@ -114,6 +117,16 @@ class _LeaderClient:
             raise _translate(error) from None
         except (grpc.aio.UsageError, StreamLost):  # the former if the channel is closed
             raise RouteLost from None
+
+    async def _forward_parts(self, call: Call, metadata: list[tuple[str, str]]) -> Message:
+        """Pass on each part as it arrives, because only the leader can tell whether the caller is staff."""
+        assert call.requests is not None
+        metadata = [*metadata, (bulk.SIZE_KEY, str(dict(call.metadata)[bulk.SIZE_KEY]))]
+        admit = partial(call.context.send_initial_metadata, ((REQUEST_ID_KEY, call.request_id),))
+        async with self._stream_channel() as channel:
+            create: Any = channel.stream_unary(call.method, response_deserializer=_decoder(call.method))
+            upstream = create(metadata=metadata, timeout=call.context.time_remaining())
+            return cast(Message, await bulk.send_parts(upstream, call.requests, admit))
 
     async def _forward_stream(self, call: Call, metadata: list[tuple[str, str]]) -> None:
         options = {"metadata": metadata, "timeout": call.context.time_remaining()}

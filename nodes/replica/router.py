@@ -4,7 +4,7 @@ While there is no leader, calls wait for one. If there is a leader but this repl
 once, so that the callers try another replica.
 
 If the route to the leader is lost during a call, the outcome of the call is unknown. The call is retried on the
-next route if its method declares an ``idempotency_level``. Otherwise it fails.
+next route if its method declares an ``idempotency_level``, and if its request is one message. Otherwise it fails.
 """
 
 import asyncio
@@ -120,6 +120,7 @@ class Router(Interceptor):
         if call.method.startswith(_LOCAL_SERVICES):
             return await proceed(call)
         deadline_s, may_have_run = time.monotonic() + self._hold_s, False
+        is_repeatable = idempotency_of(call.method) and not call.is_in_parts  # The parts can be read only once.
         while True:
             try:
                 route = self.route or await self._wait_for_route(deadline_s)
@@ -129,7 +130,7 @@ class Router(Interceptor):
                 read = self._own_files.get(call.method) if route.forward else None
                 return await read(require_decoded(call.request)) if read else response
             except RouteLost:
-                if not idempotency_of(call.method) or time.monotonic() > deadline_s:
+                if not is_repeatable or time.monotonic() > deadline_s:
                     raise Unavailable(_UNKNOWN_OUTCOME) from None
                 may_have_run = idempotency_of(call.method) == MethodOptions.IDEMPOTENT
                 await asyncio.sleep(_REPEAT_INTERVAL_S)

@@ -9,7 +9,7 @@ import errno
 import socket
 from typing import Any
 
-from interbank.tls import MESSAGE_BYTES_MAX, PING_OPTIONS
+from interbank.tls import BULK_BYTES_MAX, PING_OPTIONS
 from nodes.common.errors import TransientError
 from nodes.common.platform import raise_descriptor_limit
 
@@ -34,7 +34,7 @@ def server_options(max_message_bytes: int, usual_bytes_max: int | None = None) -
         # Ended calls that await cleanup. Without this they count towards the limit above, and calls are refused.
         ("grpc.http2.max_deallocating_streams", _STREAMS_PER_CONNECTION),
         ("grpc.max_receive_message_length", max_message_bytes),
-        ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
+        ("grpc.max_send_message_length", BULK_BYTES_MAX),
         ("grpc.max_metadata_size", _METADATA_BYTES_MAX),
         ("grpc.absolute_max_metadata_size", _METADATA_BYTES_MAX),
         # No compression: a small compressed message could expand to any size. Such calls get UNIMPLEMENTED.

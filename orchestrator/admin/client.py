@@ -3,12 +3,12 @@
 import time
 from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from typing import Any, TypeVar
 
 from interbank import ClientError, OutcomeUnknown, Unavailable
 from interbank.errors import Internal
 from interbank.names import Identity, PeerKind
+from interbank.retry import is_transient
 from interbank.tls import Tls, TlsFiles, load_tls
 from interbank.v1 import bank_pb2
 from nodes.core.validation import ProtocolError
@@ -43,8 +43,11 @@ class AdminClient(NodeConnection):
 
     def _call(self, get_method: Callable[[], Callable[..., Result]], request: Any, **options: Any) -> Result:
         for pause_s in _FAILOVER_PAUSES_S if "," in self._address else ():
-            with suppress(Unavailable, OutcomeUnknown):
+            try:
                 return super()._call(get_method, request, **options)
+            except (Unavailable, OutcomeUnknown) as error:
+                if not is_transient(error):
+                    raise
             time.sleep(pause_s)
         return super()._call(get_method, request, **options)
 

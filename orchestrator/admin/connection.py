@@ -1,11 +1,13 @@
 """The one way in which a command calls a node. The type of a request selects the RPC and its type of response."""
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any
 
 from google.protobuf.message_factory import GetMessageClass
 
 from interbank.connection import Connection
+from nodes.rpc import bulk
 from nodes.rpc.calls import (
     PagedRequest,
     Response,
@@ -23,9 +25,13 @@ class NodeConnection(Connection):
 
     def call(self, request: UnaryRequest[Response], timeout_s: float | None = None) -> Response:
         """Call the RPC that takes ``request``. The default timeout suits a query, or a change without a bank."""
-        response: Response = self._call(
-            lambda: bind_method(self._channel, type(request)), request, timeout=timeout_s
-        )
+
+        def bind() -> Any:
+            if bulk.needs_parts(request):
+                return partial(bulk.call_blocking, self._channel)
+            return bind_method(self._channel, type(request))
+
+        response: Response = self._call(bind, request, timeout=timeout_s)
         return response
 
     def pages(self, request: PagedRequest[Response], timeout_s: float | None = None) -> Iterator[Response]:

@@ -78,7 +78,13 @@ class AccessControlInterceptor(Interceptor):
         return await proceed(call)
 
     def check(self, call: Call) -> None:
-        """Raise `PermissionDenied` unless the method's rule allows an authenticated call."""
+        """Like `authorize`, and report a user's call through the console."""
+        rule = self.authorize(call)
+        if rule.roles and rule is self._rules[call.method].console:
+            self._on_console_call(call, rule)
+
+    def authorize(self, call: Call) -> AccessRule:
+        """Return the rule that allows an authenticated call, or raise `PermissionDenied`."""
         declared, caller = self._rules.get(call.method, DENY_ALL), call.authenticated_caller
         rule = declared.for_identity(caller.identity)
         kind = caller.identity.kind
@@ -104,8 +110,7 @@ class AccessControlInterceptor(Interceptor):
                 raise PermissionDenied(
                     f"{_name(call)} requires the role {allowed}, but {user} has the role {describe_role(role)}"
                 )
-            if rule is declared.console:
-                self._on_console_call(call, rule)
+        return rule
 
 
 def _is_for_staff(call: Call, declared: AccessRule) -> bool:

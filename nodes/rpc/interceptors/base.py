@@ -39,7 +39,7 @@ class Call:
     request: Message | None
     """The request of a method that takes a single request, or None if the request cannot be decoded."""
     requests: AsyncIterator[bytes] | None
-    """The encoded requests of a method that takes a stream."""
+    """The encoded requests of a method that takes a stream, or the unread parts of a bulk request."""
     request_bytes: int = 0
     """The encoded size of ``request``, or of the latest request of a stream."""
     request_id: str = ""
@@ -61,6 +61,11 @@ class Call:
         """The caller, for code that runs after the authentication interceptor."""
         assert self.caller is not None, "the call has not been authenticated"
         return self.caller
+
+    @property
+    def is_in_parts(self) -> bool:
+        """Whether the call's single request is still to be read from ``requests`` (`nodes.rpc.bulk`)."""
+        return self.requests is not None and not self.is_streaming
 
     def for_each_request(self, hook: MessageHook) -> None:
         """Register ``hook`` to be called with each request of a stream, before the method receives it.

@@ -152,6 +152,8 @@ def confirm(call: Callable[[], _Response]) -> _Response:
     try:
         return retry.call_with_retries(call, _RETRY_FOR_S)
     except (Unavailable, OutcomeUnknown) as error:
+        if not retry.is_transient(error):
+            raise
         error.add_note(
             "the change may not have taken effect: repeat the command when the gateway responds"
             if error.may_have_moved
