@@ -71,6 +71,9 @@ LINES: dict[str, Wording] = {
         "Withdrawals not paid in cash",
         "Withdrawals and payouts by hand. Each should also leave the bank account.",
     ),
+    "cash_differences": Wording(
+        "explained", "Cash differences", "Missing from a drawer, or over, and written off at a hand-in."
+    ),
     "credited_without_entry": Wording(
         "explained",
         "Transfers credited, but not on the bank account",
@@ -82,6 +85,7 @@ LINES: dict[str, Wording] = {
     ),
 }
 """Every `ReconciliationLine`, by the name that URLs, commands and files use for it."""
+_ALL_CASH = Wording("held", "Cash", "In the office and in the drawers together.")
 
 ITEM_KINDS = {
     "balance": "Balance",
@@ -110,6 +114,8 @@ ITEM_KINDS = {
     "paid_by_hand": "Payout recorded as paid",
     "payout_entry": "Payout on the bank account",
     "payout_written_off": "Payout that its wallet no longer covered",
+    "cash_short": "Cash missing from the drawer",
+    "cash_over": "Cash over in the drawer",
 }
 """The label of every `ReconciliationItemKind`."""
 
@@ -189,13 +195,22 @@ class Report:
         return {name: by_code[line_code(name)] for name in LINES}
 
     @property
+    def wordings(self) -> dict[str, Wording]:
+        """The `LINES` as this period words them. A closed window has one line for all cash."""
+        if not self.figures.window:
+            return LINES
+        return {name: line for name, line in LINES.items() if name != "cash_in_drawers"} | {
+            "cash_in_office": _ALL_CASH
+        }
+
+    @property
     def parts(self) -> list[Part]:
         """What is owed, what is held, and why the two differ."""
         figures = self.figures
         exists = {"": True, "account": bool(figures.iban), "banks": len(figures.banks) > 1}
         lines: dict[Section, list[Line]] = {"owed": [], "held": [], "explained": []}
-        for name, amount_minor in self.amounts_minor.items():
-            wording = LINES[name]
+        for name, wording in self.wordings.items():
+            amount_minor = self.amounts_minor[name]
             if amount_minor or exists[wording.needs]:
                 lines[wording.section].append(Line(name, wording.label, wording.hint, amount_minor))
         return [
@@ -232,18 +247,13 @@ class Report:
         return f"You hold {amount} {'less' if surplus_minor < 0 else 'more'} than you owe."
 
     @property
-    def cash_title(self) -> str:
-        """The heading of the list of the office and the drawers. Only the present can be counted."""
-        return "Cash at the close" if self.figures.window else "Cash to count"
-
-    @property
     def cash_advice(self) -> str:
         """Why the cash must be counted, and against which amounts."""
         return (
             "The cash is computed from the records, so only your own count finds cash that is missing, or a cash"
             " deposit that was forged. "
         ) + (
-            'Compare your count with the period "Now", not with these amounts.'
+            'Compare your count with the period "Now", which lists the office and each drawer.'
             if self.figures.window
             else "A drawer that is not listed should be empty."
         )
@@ -253,11 +263,16 @@ class Report:
         """What negative cash in the office means and where to look, or an empty string."""
         if self.amounts_minor["cash_in_office"] >= 0:
             return ""
-        cause = "was recorded only after the close" if self.figures.window else "has not been recorded yet"
+        if self.figures.window:
+            return (
+                "The records show more cash leaving than ever came in. Look for a wrong item under"
+                f' "{_ALL_CASH.label}", and under "{LINES["other_deposits"].label}" for cash that was not marked.'
+            )
         return (
             "The cash in the office is negative: the records show more cash leaving it than was handed in. Usually"
-            f' a hand-in {cause}, so that cash still counts under "{LINES["cash_in_drawers"].label}", and the'
-            f' total is right. Otherwise, look for a wrong item under "{LINES["cash_in_office"].label}".'
+            " a hand-in has not been recorded yet, so that cash still counts under"
+            f' "{LINES["cash_in_drawers"].label}", and the total is right. Otherwise, look for a wrong item under'
+            f' "{LINES["cash_in_office"].label}".'
         )
 
     @property
@@ -312,7 +327,7 @@ class Report:
         """Yield the `LINE_COLUMNS` of every line, even if it is zero, and then of the totals."""
         figures = self.figures
         lines = [
-            (LINES[name].section, name, LINES[name].label, minor) for name, minor in self.amounts_minor.items()
+            (line.section, name, line.label, self.amounts_minor[name]) for name, line in self.wordings.items()
         ]
         totals = [("total", part.section, part.total_label, part.total_minor) for part in self.parts]
         surplus = "total", "surplus", self.surplus_label, figures.surplus_minor

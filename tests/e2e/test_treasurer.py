@@ -122,7 +122,7 @@ def assert_names_the_missing_days_and_the_late_hand_in(page):
     page.goto("/top-ups")
     expect(page.locator(".gap")).to_contain_text(gap)
     page.goto("/reconciliation?window=1")
-    expect(open_items(page, "cash_in_drawers")).to_contain_text(day(0))
+    expect(open_items(page, "cash_in_office").filter(has_text="Cash in the drawer")).to_contain_text(day(0))
 
 
 def test_a_treasurer_finds_a_skipped_day_a_fee_a_recall_a_forged_deposit_and_late_cash(campus, open_page):
@@ -135,7 +135,8 @@ def test_a_treasurer_finds_a_skipped_day_a_fee_a_recall_a_forged_deposit_and_lat
     assert amounts(page, "owed", "held", "explained") == ["€257.00", "€165.10", "-€91.90"]
     expect(page.locator("#agreement")).to_be_visible()
     expect(page.locator("#coverage")).to_contain_text(day(2))
-    expect(page.locator("#count li")).to_have_text(["Office €0.00", "Drawer of Cash Desk €50.00"])
+    assert amounts(page, "cash_in_office") == ["€50.00"]
+    expect(page.locator("#cash_in_drawers, #count li")).to_have_count(0)
     expect(page.locator("#negative-cash")).to_have_count(0)
     expect(page.locator(".signatures")).not_to_contain_text("Cash counted")
     assert_prints_on_one_sheet(page)

@@ -35,9 +35,13 @@ class _ReconciliationLineEnumTypeWrapper(google.protobuf.internal.enum_type_wrap
     RECONCILIATION_LINE_REAL_ACCOUNT: _ReconciliationLine.ValueType  # 4
     """The balance of the real account."""
     RECONCILIATION_LINE_CASH_IN_DRAWERS: _ReconciliationLine.ValueType  # 5
-    """The cash that the cashiers have taken and not handed in: each float's size, less the cashier's balance."""
+    """The cash that the cashiers have taken and not handed in: each float's size, less the cashier's balance. It is 0
+    for a closed window, which counts all cash in the next line.
+    """
     RECONCILIATION_LINE_CASH_IN_OFFICE: _ReconciliationLine.ValueType  # 6
-    """The cash that has been handed in or deposited, and has been neither paid out nor paid into the real account."""
+    """The cash that has been handed in or deposited, and has been neither paid out nor paid into the real account.
+    For a closed window, it includes the drawers, because a hand-in may be recorded after its cash has moved on.
+    """
     RECONCILIATION_LINE_STARTING_SURPLUS: _ReconciliationLine.ValueType  # 7
     """The surplus before the first statement."""
     RECONCILIATION_LINE_OTHER_CREDITS: _ReconciliationLine.ValueType  # 8
@@ -56,6 +60,8 @@ class _ReconciliationLineEnumTypeWrapper(google.protobuf.internal.enum_type_wrap
     """The payments to the cluster's other banks, less the payments from them."""
     RECONCILIATION_LINE_PAYOUTS: _ReconciliationLine.ValueType  # 15
     """The payouts that have left a wallet but not the real account, or that have come back."""
+    RECONCILIATION_LINE_CASH_DIFFERENCES: _ReconciliationLine.ValueType  # 17
+    """The differences in the drawers that hand-ins have written off. Missing cash is negative."""
 
 class ReconciliationLine(_ReconciliationLine, metaclass=_ReconciliationLineEnumTypeWrapper):
     """A line of a reconciliation. The lines 1 to 3 and 15 are owed, 4 to 6 are held, and the rest explain the surplus."""
@@ -70,9 +76,13 @@ RECONCILIATION_LINE_WAITING_CREDITS: ReconciliationLine.ValueType  # 3
 RECONCILIATION_LINE_REAL_ACCOUNT: ReconciliationLine.ValueType  # 4
 """The balance of the real account."""
 RECONCILIATION_LINE_CASH_IN_DRAWERS: ReconciliationLine.ValueType  # 5
-"""The cash that the cashiers have taken and not handed in: each float's size, less the cashier's balance."""
+"""The cash that the cashiers have taken and not handed in: each float's size, less the cashier's balance. It is 0
+for a closed window, which counts all cash in the next line.
+"""
 RECONCILIATION_LINE_CASH_IN_OFFICE: ReconciliationLine.ValueType  # 6
-"""The cash that has been handed in or deposited, and has been neither paid out nor paid into the real account."""
+"""The cash that has been handed in or deposited, and has been neither paid out nor paid into the real account.
+For a closed window, it includes the drawers, because a hand-in may be recorded after its cash has moved on.
+"""
 RECONCILIATION_LINE_STARTING_SURPLUS: ReconciliationLine.ValueType  # 7
 """The surplus before the first statement."""
 RECONCILIATION_LINE_OTHER_CREDITS: ReconciliationLine.ValueType  # 8
@@ -91,6 +101,8 @@ RECONCILIATION_LINE_OTHER_BANKS: ReconciliationLine.ValueType  # 14
 """The payments to the cluster's other banks, less the payments from them."""
 RECONCILIATION_LINE_PAYOUTS: ReconciliationLine.ValueType  # 15
 """The payouts that have left a wallet but not the real account, or that have come back."""
+RECONCILIATION_LINE_CASH_DIFFERENCES: ReconciliationLine.ValueType  # 17
+"""The differences in the drawers that hand-ins have written off. Missing cash is negative."""
 Global___ReconciliationLine: typing_extensions.TypeAlias = ReconciliationLine
 
 class _ReconciliationItemKind:
@@ -152,6 +164,10 @@ class _ReconciliationItemKindEnumTypeWrapper(google.protobuf.internal.enum_type_
     """The debit or the return of payouts. Among the other debits, it is what differs from those payouts, such as a fee."""
     RECONCILIATION_ITEM_KIND_PAYOUT_WRITTEN_OFF: _ReconciliationItemKind.ValueType  # 26
     """The part of a payout that was paid, but that `account` could no longer cover after a step back."""
+    RECONCILIATION_ITEM_KIND_CASH_SHORT: _ReconciliationItemKind.ValueType  # 27
+    """Cash that was missing from the drawer of the cashier `account`, and has been written off."""
+    RECONCILIATION_ITEM_KIND_CASH_OVER: _ReconciliationItemKind.ValueType  # 28
+    """Cash that the drawer of the cashier `account` contained beyond its records."""
 
 class ReconciliationItemKind(_ReconciliationItemKind, metaclass=_ReconciliationItemKindEnumTypeWrapper):
     """What an item of a reconciliation is."""
@@ -209,6 +225,10 @@ RECONCILIATION_ITEM_KIND_PAYOUT_ENTRY: ReconciliationItemKind.ValueType  # 25
 """The debit or the return of payouts. Among the other debits, it is what differs from those payouts, such as a fee."""
 RECONCILIATION_ITEM_KIND_PAYOUT_WRITTEN_OFF: ReconciliationItemKind.ValueType  # 26
 """The part of a payout that was paid, but that `account` could no longer cover after a step back."""
+RECONCILIATION_ITEM_KIND_CASH_SHORT: ReconciliationItemKind.ValueType  # 27
+"""Cash that was missing from the drawer of the cashier `account`, and has been written off."""
+RECONCILIATION_ITEM_KIND_CASH_OVER: ReconciliationItemKind.ValueType  # 28
+"""Cash that the drawer of the cashier `account` contained beyond its records."""
 Global___ReconciliationItemKind: typing_extensions.TypeAlias = ReconciliationItemKind
 
 @typing.final

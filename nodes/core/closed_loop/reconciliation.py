@@ -18,6 +18,7 @@ release 3.1 recorded before the first statement, so its money is part of the ope
                 OTHER_DEPOSITS          - deposits that are neither cash nor bank transfers
                 OTHER_WITHDRAWALS       withdrawals other than cash and payouts + payouts transferred by hand
                 CREDITED_WITHOUT_ENTRY  - bank transfers that are credited but not booked
+                CASH_DIFFERENCES        the write-offs of cash that was over in a drawer - those of missing cash
                 OTHER_BANKS             payments to other banks - payments from them
 
 The surplus is held - owed. What is owed comes from the bank's own total, and the explanation from the gateway's
@@ -25,6 +26,9 @@ records. No line is calculated from the surplus, so the explanation equals it on
 
 A deposit that credits a bank transfer is represented by its entry. Any other deposit or withdrawal is cash if
 staff said so, or if its account was a cashier's. An account's initial balance counts as a deposit.
+
+A closed window counts all cash under CASH_IN_OFFICE. The records know only when a hand-in was recorded, which may
+be after its cash was paid into the real account, so they cannot tell where the cash was at the close.
 """
 
 from collections.abc import Mapping
@@ -56,6 +60,7 @@ class Line(IntEnum):
     CREDITED_WITHOUT_ENTRY = 13
     OTHER_BANKS = 14
     PAYOUTS = 15
+    CASH_DIFFERENCES = 17
 
 
 OWED = Line.MEMBERS, Line.STALLS, Line.WAITING_CREDITS, Line.PAYOUTS
@@ -107,6 +112,8 @@ class FundingFacts(IntFlag):
     """It was decided before the first day of the first statement."""
     OF_PAYOUT = auto()
     """It withdraws the money of a payout, or puts it back."""
+    WRITE_OFF = auto()
+    """It writes off a difference in a cashier's drawer."""
 
 
 def classify_entry(facts: EntryFacts) -> Signs:
@@ -151,6 +158,8 @@ def classify_funding(facts: FundingFacts, *, has_account: bool) -> Signs:
     sign = -1 if FundingFacts.WITHDRAWAL in facts else 1
     if FundingFacts.OF_PAYOUT in facts:
         return {Line.PAYOUTS: -sign}
+    if FundingFacts.WRITE_OFF in facts:
+        return {Line.CASH_DIFFERENCES: -sign}
     if facts & (FundingFacts.MARKED_AS_CASH | FundingFacts.OF_CASHIER):
         return {Line.CASH_IN_OFFICE: sign}
     if FundingFacts.EARLIER in facts or (FundingFacts.INITIAL_BALANCE in facts and not has_account):
@@ -186,6 +195,10 @@ class Reconciliation:
         """Add an amount to its lines."""
         for line, sign in signs.items():
             self.lines[line] += sign * amount_minor
+
+    def merge_cash(self) -> None:
+        """Count the drawers with the office, as a closed window does."""
+        self.add({Line.CASH_IN_DRAWERS: -1, Line.CASH_IN_OFFICE: 1}, self.lines[Line.CASH_IN_DRAWERS])
 
     def sections(self) -> Sections:
         """Return the sums of the lines so far."""

@@ -23,10 +23,11 @@ def describe_report(report: Report, drawers: Sequence[pb.ReconciliationItem], *,
         add(f"  {part.total_label}", part.total_minor)
         if part.section == "held":
             add(report.surplus_label, figures.surplus_minor)
-    add(report.cash_title)
-    add("  Office", report.amounts_minor["cash_in_office"])
-    for drawer in drawers:
-        add(f"  {drawer.name or 'Drawer'}", drawer.amount_minor, drawer.account)
+    if not figures.window:
+        add("Cash to count")
+        add("  Office", report.amounts_minor["cash_in_office"])
+        for drawer in drawers:
+            add(f"  {drawer.name or 'Drawer'}", drawer.amount_minor, drawer.account)
     title = f"Reconciliation of {figures.bank}: {report.period}, up to {figures.last_date}"
     conclusion = [report.verdict, report.check if report.agrees else "", report.cash_warning, report.cash_advice]
     return [title, report.coverage, "", *render_table(rows), "", *filter(None, conclusion)]

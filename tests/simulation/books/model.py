@@ -297,6 +297,8 @@ class Model:
                 lines["OTHER_CREDITS"] += amount_minor
             else:
                 lines["WAITING_CREDITS"] += amount_minor
+        if window:  # Nobody knows where the cash was at the close.
+            lines["CASH_IN_OFFICE"] += lines.pop("CASH_IN_DRAWERS", 0)
         return lines
 
     def _add_payouts(self, lines: Counter[str], booked: Iterable[Entry], window: int) -> set[Payout]:

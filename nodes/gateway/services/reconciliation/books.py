@@ -203,6 +203,8 @@ class Books:
             found.add(rules.STALL_BALANCE, sum(merchants.stalls_minor.values()))
             found.add(rules.CASHIER_BALANCE, sum(merchants.cashiers_minor.values()))
             found.add(rules.FLOAT_SIZE, sum(merchants.floats_minor.values()))
+        if self.cut.window.closed_at_us:
+            found.merge_cash()
         return found
 
     def classify_funding(self, facts: FundingFacts) -> Signs:

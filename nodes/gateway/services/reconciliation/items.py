@@ -27,6 +27,7 @@ from nodes.gateway.batch import ReadState
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.bulk_funding.attempts import load_outcomes
 from nodes.gateway.services.cash.drawers import find_hand_in
+from nodes.gateway.services.payments.codec import memo_of
 from nodes.gateway.services.reconciliation.books import Books, local_day
 from nodes.gateway.services.settlement.accounts import page_closing_balances
 from nodes.rpc.scans import start_scan
@@ -204,6 +205,8 @@ async def _list_funding(books: Books, line: Line, until: int) -> list[_Found]:
 def _describe_funding(books: Books, facts: FundingFacts, sign: int, decision: Decision) -> pb.ReconciliationItem:
     transaction = decision.transaction
     kinds = (
+        (FundingFacts.WRITE_OFF | FundingFacts.WITHDRAWAL, pb.RECONCILIATION_ITEM_KIND_CASH_OVER),
+        (FundingFacts.WRITE_OFF, pb.RECONCILIATION_ITEM_KIND_CASH_SHORT),
         (FundingFacts.WITHDRAWAL, pb.RECONCILIATION_ITEM_KIND_WITHDRAWAL),
         (FundingFacts.INITIAL_BALANCE, pb.RECONCILIATION_ITEM_KIND_INITIAL_BALANCE),
         (FundingFacts.OF_CASHIER, pb.RECONCILIATION_ITEM_KIND_HAND_IN),
@@ -213,7 +216,7 @@ def _describe_funding(books: Books, facts: FundingFacts, sign: int, decision: De
         date=local_day(decision.decided_at_us, books.cut.time_zone).isoformat(),
         amount_minor=sign * transaction.amount_minor,
         account=account_of(transaction),
-        note=transaction.memo,
+        note=memo_of(transaction),
         transaction_id=format_transaction_id(*transaction.key),
         actor=transaction.actor,
     )
@@ -291,12 +294,19 @@ async def _list_others(books: Books, line: Line, initial_minor: Mapping[str, int
     if line not in (Line.STALLS, Line.CASH_IN_DRAWERS, Line.CASH_IN_OFFICE):
         return items
     stalls, cashiers, floats = await books.read_merchants(initial_minor)
-    kind, amounts_minor = {
-        Line.STALLS: (pb.RECONCILIATION_ITEM_KIND_BALANCE, stalls),
-        Line.CASH_IN_DRAWERS: (pb.RECONCILIATION_ITEM_KIND_DRAWER, {n: floats[n] - cashiers[n] for n in cashiers}),
-        Line.CASH_IN_OFFICE: (pb.RECONCILIATION_ITEM_KIND_FLOAT, {name: -floats[name] for name in floats}),
-    }[line]
-    return items + [_of_account(books, kind, user, amount) for user, amount in amounts_minor.items() if amount]
+    drawers_line = Line.CASH_IN_OFFICE if books.cut.window.closed_at_us else Line.CASH_IN_DRAWERS
+    for own_line, kind, amounts_minor in (
+        (Line.STALLS, pb.RECONCILIATION_ITEM_KIND_BALANCE, stalls),
+        (
+            drawers_line,
+            pb.RECONCILIATION_ITEM_KIND_DRAWER,
+            {name: floats[name] - cashiers[name] for name in floats},
+        ),
+        (Line.CASH_IN_OFFICE, pb.RECONCILIATION_ITEM_KIND_FLOAT, {name: -floats[name] for name in floats}),
+    ):
+        if own_line is line:
+            items += [_of_account(books, kind, user, amount) for user, amount in amounts_minor.items() if amount]
+    return items
 
 
 async def _date_hand_ins(books: Books, drawer: pb.ReconciliationItem, state: ReadState) -> None:

@@ -32,10 +32,16 @@ def test_every_line_and_every_kind_of_item_has_a_label():
     assert labels == [*ITEM_KINDS.values()]
 
 
-@pytest.mark.parametrize("window", [0, 1])
-def test_only_negative_cash_in_the_office_is_explained(window):
-    assert LINES["cash_in_drawers"].label in report({"cash_in_office": -1}, window=window).cash_warning
-    assert not report({"cash_in_drawers": -1}, window=window).cash_warning
+def test_only_negative_cash_in_the_office_is_explained():
+    assert LINES["cash_in_drawers"].label in report({"cash_in_office": -1}).cash_warning
+    assert LINES["other_deposits"].label in report({"cash_in_office": -1}, window=1).cash_warning
+    assert not report({"cash_in_drawers": -1}).cash_warning
+
+
+def test_a_closed_month_shows_one_line_for_cash():
+    closed = report({"cash_in_office": 7}, window=1)
+    assert shown(report()) - shown(closed) == {"cash_in_drawers"}
+    assert not [row for row in closed.to_rows() if "cash_in_drawers" in row]
 
 
 def test_without_a_statement_the_verdict_leads_to_the_deposits_that_no_cash_covers():

@@ -26,6 +26,7 @@ from nodes.core.closed_loop.payouts import (
 )
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.reconciliation import Line
+from nodes.core.closed_loop.write_offs import first_write_off_id
 from nodes.core.models import BY_OPERATOR, THE_BANK, Consent, Kind, Transaction
 from nodes.core.users.registry import Bank, RegistryChange
 from nodes.gateway.batch import close_window, store_window
@@ -242,6 +243,7 @@ MONTH = {
     "OTHER_WITHDRAWALS": 50,
     "OTHER_BANKS": 15,
 }
+CLOSED_MONTH = {name: minor for name, minor in MONTH.items() if name != "CASH_IN_DRAWERS"} | {"CASH_IN_OFFICE": 65}
 
 
 @ON_BOTH_DATABASES
@@ -258,7 +260,7 @@ async def test_a_month_is_explained_to_the_cent_and_never_changes_after_its_clos
     await office.gateway.change("desk", merchant={"name": "Desk"})
     await office.deposit("desk", 8)
     await office.credit(await office.book(6), "bob")
-    assert await office.lines(1) == MONTH
+    assert await office.lines(1) == CLOSED_MONTH
     now = await office.lines()
     assert (now["OTHER_DEPOSITS"], now["STALLS"], now.get("WAITING_CREDITS")) == (-785, 484, None)
 
@@ -281,7 +283,8 @@ async def test_the_items_name_the_fee_the_recall_the_correction_the_forgery_and_
 
 async def test_a_drawer_names_the_hand_ins_on_either_side_of_the_close(office):
     async def dates(window):
-        return [(it.since_date, it.next_date) for it in await office.items(Line.CASH_IN_DRAWERS, window)]
+        items = await office.items(Line.CASH_IN_OFFICE if window else Line.CASH_IN_DRAWERS, window)
+        return [(it.since_date, it.next_date) for it in items if it.kind == pb.RECONCILIATION_ITEM_KIND_DRAWER]
 
     await office.pay("desk", "bob", 120)
     assert await dates(0) == [("", "")]  # The float is not a hand-in.
@@ -290,6 +293,31 @@ async def test_a_drawer_names_the_hand_ins_on_either_side_of_the_close(office):
         if office.today == 1:
             await office.close()
     assert (await dates(1), await dates(0)) == ([(day(1), day(2))], [(day(3), "")])
+
+
+async def test_a_month_shows_no_negative_cash_if_a_hand_in_is_recorded_after_its_cash_was_paid_in(office):
+    await office.start_account(2000)
+    await office.pay("desk", "bob", 200)
+    await office.dismiss(200, Disposition.CASH_PAID_IN)
+    await office.close()
+    await office.deposit("desk", 200)
+    assert await office.lines(1) == await office.lines() == {"MEMBERS": 2200, "REAL_ACCOUNT": 2200}
+
+
+@ON_BOTH_DATABASES
+async def test_a_write_off_leaves_the_cash_and_has_its_own_line_and_items(office):
+    short, over = (first_write_off_id(Series.of_row_id(name).first_id) for name in ("short", "over"))
+    await office.start_account(2000)
+    await office.pay("desk", "bob", 150)
+    await office.deposit("desk", 143, payment_id=uuid4().bytes[:12] + short[12:])  # A random ID may end like one.
+    await office.deposit("desk", 9, payment_id=short)
+    await office.withdraw("desk", 2, payment_id=over)
+    lines = {"MEMBERS": 2150, "REAL_ACCOUNT": 2000, "CASH_IN_OFFICE": 143, "CASH_DIFFERENCES": -7}
+    assert await office.lines() == lines
+    assert [(it.kind, it.account, it.amount_minor) for it in await office.items(Line.CASH_DIFFERENCES)] == [
+        (pb.RECONCILIATION_ITEM_KIND_CASH_OVER, "desk@HDFC", 2),
+        (pb.RECONCILIATION_ITEM_KIND_CASH_SHORT, "desk@HDFC", -9),
+    ]
 
 
 async def test_a_credit_is_in_the_month_of_its_booking_and_its_deposit_in_that_of_the_ledger(office):
@@ -412,6 +440,7 @@ async def test_before_its_first_statement_a_bank_accounts_for_the_cash_alone(off
     cash = {"MEMBERS": 2125, "CASH_IN_DRAWERS": 120, "STARTING_SURPLUS": -2000, "OTHER_DEPOSITS": -5}
     assert (await office.lines(), await office.warnings()) == (cash, [])
     await office.start_account(70, first=1)
+    cash["CASH_IN_OFFICE"] = cash.pop("CASH_IN_DRAWERS")
     assert (await office.lines(1), (await office.get(1)).first_date) == (cash, "")
 
 
@@ -424,7 +453,7 @@ async def test_a_new_iban_starts_a_new_account_and_earlier_months_keep_the_old_o
     await office.start_account(2634, OTHER_IBAN, first=4)
     kept = {line.name: MONTH[line.name] for line in Line if line <= Line.CASH_IN_OFFICE}
     assert (await office.lines()).items() > kept.items()
-    assert (await office.lines(1), (await office.get(1)).iban) == (MONTH, IBAN)
+    assert (await office.lines(1), (await office.get(1)).iban) == (CLOSED_MONTH, IBAN)
 
 
 async def test_each_bank_has_its_own_reconciliation_even_if_another_is_down(office, monkeypatch):
