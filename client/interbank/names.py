@@ -58,6 +58,7 @@ _PORT_MAX = 65535
 _TIME_ZONE_MAX = 64
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 _IBAN = re.compile(r"[A-Z]{2}[0-9]{2}[A-Z0-9]{1,30}")
+_IBAN_LABEL = re.compile(r"^IBAN(NUMBER|NUMMER|NR|NO)?(?=[A-Z]{2}[0-9]{2})")
 _BIC = re.compile(r"[A-Z]{6}[A-Z2-9][A-NP-Z0-9]([A-Z0-9]{3})?")
 _NIL_UUID = "00000000-0000-0000-0000-000000000000"
 _KEY_NAMESPACE = UUID("6f0c1f6e-5b0a-4c57-9d3e-1b7a2c8e4f90")
@@ -226,9 +227,14 @@ def normalize_account(text: str) -> str:
     raise _invalid_name(text, "account", "write user@BANK, such as bob@HDFC")
 
 
+def fold_iban(text: str) -> str:
+    """Return a pasted IBAN in upper case, without its label and the marks between its groups, unvalidated."""
+    return _IBAN_LABEL.sub("", fold_bank(re.sub(r"[\W_]", "", text)))
+
+
 def normalize_iban(text: str) -> str:
-    """Return an IBAN (ISO 13616) in upper case and without spaces. Raises ValueError."""
-    if not _IBAN.fullmatch(iban := fold_bank("".join(text.split()))):
+    """Return an IBAN (ISO 13616) as `fold_iban` does. Raises ValueError."""
+    if not _IBAN.fullmatch(iban := fold_iban(text)):
         raise ValueError(f"{quote(text)} is not an IBAN, such as DE89370400440532013000")
     if int("".join(str(int(each, 36)) for each in iban[4:] + iban[:4])) % 97 != 1:
         raise ValueError(f"the IBAN {iban} has wrong check digits: look for a typing error")

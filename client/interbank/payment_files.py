@@ -250,6 +250,10 @@ def read_payment_file(
     return _Reader(source, currency).read(key, encoding, encoding_option)
 
 
+_BLANK_BYTES = b" \t\r\n\0\xef\xbb\xbf\xfe\xff"
+"""What an editor saves of an empty document: white space and a byte order mark, in UTF-8 or UTF-16."""
+
+
 class _TooManyMistakes(Exception):
     """Ends the reading."""
 
@@ -272,6 +276,8 @@ class _Reader:
         with suppress(_TooManyMistakes):
             if len(self._content) > FILE_BYTES_MAX:
                 self._note(1, "FF01", f"the file is larger than {FILE_BYTES_MAX >> 20} MiB; split it")
+            elif not self._content.strip(_BLANK_BYTES):
+                self._note(1, "AM18", "the file is empty, so it has no payments; save or export it again")
             elif self._choose_encoding(encoding, encoding_option):
                 if next(self._chunks(), "").lstrip().startswith("<"):
                     self._xml = pain.Reader(self._chunks, self._add, self._note)

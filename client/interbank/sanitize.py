@@ -18,6 +18,7 @@ _UNPRINTABLE = re.compile(rf"[{_FORBIDDEN}\u202a-\u202c\u2066-\u206f\ufff9-\ufff
 _FORMULA = re.compile(r"""(^|;)(?=[\s"]*[-=+@\uff0d\uff1d\uff0b\uff20])""")
 """Where a spreadsheet would see the start of a formula. In many locales it also splits cells at semicolons."""
 _QUOTED_MAX = 80
+_COMMON_CHARACTERS = {" ": "a space", ",": "a comma", "\t": "a tab", "\n": "a line break", "\r": "a line break"}
 
 
 def validate_memo(memo: str) -> None:
@@ -50,11 +51,15 @@ def escape_formula(text: str) -> str:
 
 
 def describe_character(character: str) -> str:
-    """Return a character's code point and name: ``U+200F RIGHT-TO-LEFT MARK``."""
-    name = unicodedata.name(
-        character, {"\t": "TAB", "\n": "LINE FEED", "\r": "CARRIAGE RETURN"}.get(character, "")
-    )
-    return f"U+{ord(character):04X} {name}".rstrip()
+    """Name a character so that a person finds it: ``'!'``, or ``an invisible character (no-break space)``."""
+    if common := _COMMON_CHARACTERS.get(character):
+        return common
+    if not (name := unicodedata.name(character, "").lower()):
+        return "a control character"
+    if not character.isprintable():
+        return f"an invisible character ({name})"
+    # The name tells a letter from its look-alike in another alphabet.
+    return repr(character) if character.isascii() else f"{character!r} ({name})"
 
 
 def quote(text: str) -> str:

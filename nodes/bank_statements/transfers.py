@@ -7,7 +7,8 @@ from hashlib import sha256
 from itertools import islice
 from typing import NamedTuple
 
-from interbank.money import format_money, parse_amount
+from interbank.money import format_money
+from interbank.typed_amounts import read_amount
 from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1.bank_statement_pb2 import (
     BankStatement,
@@ -148,7 +149,7 @@ def closing_part(statement: BankStatement) -> StatementPart | None:
 def parse_difference(text: str, currency: str) -> int:
     """Convert the amount of a correction, which may have a sign, to minor units. Raises `ValueError`."""
     text = text.strip().replace("\N{MINUS SIGN}", "-")
-    return -parse_amount(text[1:], currency) if text.startswith("-") else parse_amount(text.lstrip("+"), currency)
+    return -read_amount(text[1:], currency) if text.startswith("-") else read_amount(text, currency)
 
 
 def describe_state(state: int, reason: int = 0) -> str:

@@ -2,8 +2,8 @@
 
 import re
 
-from interbank.money import parse_amount
 from interbank.sanitize import quote
+from interbank.typed_amounts import read_amount
 from interbank.v1 import payout_pb2 as pb
 from interbank.v1.bank_statement_pb2 import BankTransfer
 from nodes.core.closed_loop.bank_transfers import PAYOUT_FAULTS, State
@@ -48,7 +48,7 @@ def parse_part(text: str, currency: str) -> pb.DebitPart:
     if not found:
         raise ValueError(f"{quote(text.strip())} must be an account and an amount, as in cafe@BANK=150")
     try:
-        return pb.DebitPart(account=found[1], amount_minor=parse_amount(found[2], currency))
+        return pb.DebitPart(account=found[1], amount_minor=read_amount(found[2], currency))
     except ValueError as error:
         raise ValueError(f"check the amount for {quote(found[1])}: {error}") from None
 
@@ -56,6 +56,6 @@ def parse_part(text: str, currency: str) -> pb.DebitPart:
 def parse_loss(text: str, currency: str) -> int:
     """Convert the amount of a loss to minor units. An empty text means no loss. Raises `ValueError`."""
     try:
-        return parse_amount(text.strip(), currency) if text.strip() else 0
+        return read_amount(text.strip(), currency) if text.strip() else 0
     except ValueError as error:
         raise ValueError(f"check the loss: {error}") from None

@@ -23,6 +23,7 @@ from interbank.names import (
     normalize_bank,
     split_address,
 )
+from interbank.sanitize import describe_character
 from nodes.common.durations import parse_duration
 from nodes.common.location import parse_postgres_url
 from nodes.core.closed_loop.sepa import PAIN_VERSIONS
@@ -221,9 +222,12 @@ def require(is_valid: Callable[[str], bool], message: str) -> AfterValidator:
     """Return a validator whose error consists of the rejected value followed by ``message``."""
 
     def validate(value: str) -> str:
-        if not is_valid(value):
-            raise ValueError(f"{value!r} {message}")
-        return value
+        if is_valid(value):
+            return value
+        # A pasted no-break space looks like a space, so the rule alone would seem to be satisfied.
+        if invisible := next((character for character in value if not character.isprintable()), ""):
+            raise ValueError(f"{value!r} contains {describe_character(invisible)}, and {message}")
+        raise ValueError(f"{value!r} {message}")
 
     return AfterValidator(validate)
 

@@ -2,13 +2,16 @@
 
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
 
 import yaml
 
+from interbank.money import EXPONENTS, fold_currency, format_amount, parse_amount
 from interbank.text_files import decode_file
+from interbank.typed_amounts import AmountError, read_amount
 from nodes.common.errors import CommandError, ConfigError
 from orchestrator.config import alert_urls, offsite_address
 from orchestrator.config.cluster_yaml import parse_config
@@ -31,6 +34,7 @@ _HEADER = """\
 # The console's first replica is for customers. The second is for staff: publish it only at `staff_public_url`.
 
 """
+_AMOUNTS = "ceiling", "net_debit_cap", "per_payment", "per_day"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -134,7 +138,24 @@ class Installation:
         }
 
     def _given(self, *keys: str) -> dict[str, str]:
-        return {key: value.strip() for key in keys if (value := getattr(self, key)) is not None}
+        given = {key: value.strip() for key in keys if (value := getattr(self, key)) is not None}
+        return {key: self._rewrite_amount(key, text) if key in _AMOUNTS else text for key, text in given.items()}
+
+    def _rewrite_amount(self, key: str, text: str) -> str:
+        """Return a typed amount in the notation of cluster.yaml. Raises `CommandError`."""
+        currency = fold_currency(self.currency.strip())
+        if (
+            text.lower() == "none" or currency not in EXPONENTS
+        ):  # The check of the whole file reports the currency.
+            return text
+        try:
+            minor = read_amount(text, currency)
+        except AmountError as error:
+            raise CommandError(f"{_option_for(key)}: {error}\nnothing was written") from None
+        with suppress(ValueError):
+            if parse_amount(text, currency) == minor:
+                return text
+        return format_amount(minor, currency).replace(",", "")
 
 
 def _flatten(settings: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, object]]:

@@ -1,6 +1,6 @@
 """The shell's command `key`, which creates, lists and revokes API keys."""
 
-from interbank.money import parse_amount
+from interbank.typed_amounts import read_amount
 from nodes.common.errors import CommandError
 from orchestrator.output.api_keys import api_key_to_json, render_api_keys
 from orchestrator.shell.parser import CreateKey, ListKeys, RevokeKey
@@ -23,7 +23,7 @@ def run_key_command(session: ShellSession, command: CreateKey | ListKeys | Revok
 
 def _create(session: ShellSession, command: CreateKey) -> Output:
     try:
-        limit_minor = None if command.limit is None else parse_amount(command.limit, session.currency)
+        limit_minor = None if command.limit is None else read_amount(command.limit, session.currency)
     except ValueError as error:
         raise CommandError(f"limit: {error}") from error
     password = session.ask_password_again()

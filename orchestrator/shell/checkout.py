@@ -12,8 +12,9 @@ from itertools import islice
 import click
 
 from interbank import Checkout, ClientError, Event, MandateTerms, PaymentRequestView, new_payment_id
-from interbank.money import format_money, parse_amount
+from interbank.money import format_money
 from interbank.sanitize import quote
+from interbank.typed_amounts import read_amount
 from nodes.common.errors import CommandError
 from nodes.common.local_time import format_local
 from orchestrator.output.console import render_table
@@ -171,12 +172,13 @@ def _create_request(session: ShellSession, command: parser.CreateRequest) -> Pay
             period=mandate.period,
             ends_at=mandate.ends_at,
         )
+    amount_minor = None if command.amount is None else _parse_amount("amount", command.amount, currency)
     key = command.key or new_payment_id()  # so that every attempt has the same
     return session.retry(
         lambda client: client.create_payment_request(
             f"{session.user}@{command.bank}",
-            command.amount,
-            currency,
+            currency=currency,
+            amount_minor=amount_minor,
             idempotency_key=key,
             description=command.description,
             end_to_end_id=command.end_to_end_id,
@@ -190,7 +192,7 @@ def _create_request(session: ShellSession, command: parser.CreateRequest) -> Pay
 
 def _parse_amount(option: str, text: str, currency: str) -> int:
     try:
-        return parse_amount(text, currency)
+        return read_amount(text, currency)
     except ValueError as error:
         raise CommandError(f"{option}: {error}") from error
 

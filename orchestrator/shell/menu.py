@@ -6,7 +6,7 @@ from functools import partial
 
 import click
 
-from interbank.money import parse_amount
+from interbank.typed_amounts import read_amount
 from nodes.common.errors import CommandError
 from orchestrator.shell import parser
 from orchestrator.shell.parser import Command, ParseError
@@ -88,7 +88,7 @@ class Menu:
     def _check_amount(self, text: str) -> str:
         """Check a person's amount. A script's is checked with the payment, and gets the exit code of `pay`."""
         try:
-            if self.is_interactive and parse_amount(text, self.currency) <= 0:
+            if self.is_interactive and read_amount(text, self.currency) <= 0:
                 raise ParseError("the amount must be more than 0")
         except ValueError as error:
             raise ParseError(str(error)) from error

@@ -2354,7 +2354,7 @@ def test_an_operator_sets_and_removes_limits_and_a_merchant_and_opens_an_account
         return find_user(cluster, newcomer)
 
     for typed, stored in (("0", {"per_payment_minor": 0}), ("", {})):
-        limits = change("limits", per_payment=typed, per_day="1,000").limits
+        limits = change("limits", per_payment=typed, per_day="1.000,00").limits
         assert {field.name: minor for field, minor in limits.ListFields()} == stored | {"per_day_minor": 100_000}
     merchant = change("merchant", merchant_name=HOSTILE, origins="https://a.example https://b.example").merchant
     assert (merchant.name, merchant.origins) == (HOSTILE, ["https://a.example", "https://b.example"])

@@ -8,6 +8,7 @@ import re
 import unicodedata
 from collections.abc import Collection, Mapping
 
+from interbank.sanitize import describe_character
 from nodes.core.models import Record
 from nodes.core.users.merchants import MerchantNames, validate_merchant_name
 from nodes.core.users.registry import RegistryError, User
@@ -68,7 +69,7 @@ def parse_display_name(text: str) -> str:
         ):
             raise ValueError(
                 "must start with the given name, and contain only letters, digits, spaces, hyphens, apostrophes"
-                f" and full stops: remove U+{ord(character):04X}"
+                f" and full stops: remove {describe_character(character)}"
             )
     return name
 

@@ -15,6 +15,7 @@ from ipaddress import IPv4Address, IPv6Address
 from idna import valid_contextj
 from msgspec.structs import replace
 
+from interbank.sanitize import describe_character
 from nodes.core.users.registry import Merchant, RegistryError
 
 NAME_MAX = 64
@@ -90,12 +91,12 @@ def validate_merchant_name(name: str) -> str:
         raise ValueError(f"must be at most {NAME_MAX} characters long, and contain at least one letter or digit")
     for character in name:
         if character not in (_ZWNJ, _ZWJ) and (not character.isprintable() or _INVISIBLE.match(character)):
-            raise ValueError(f"must be one line of visible characters: remove U+{ord(character):04X}")
+            raise ValueError(f"must be one line of visible characters: remove {describe_character(character)}")
     for index, character in enumerate(name):
         if character in (_ZWNJ, _ZWJ) and not _shapes_letters(name, index):
             raise ValueError(
                 "must contain a zero-width joiner or non-joiner only where it changes the shape of the letters:"
-                f" remove U+{ord(character):04X} at position {index + 1}"
+                f" remove {describe_character(character)} at position {index + 1}"
             )
     if name != " ".join(name.split()):
         raise ValueError("must use single spaces between words, and must not start or end with a space")

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from interbank.money import format_money, parse_amount
+from interbank.money import format_money
 from interbank.names import (
     fold_bank,
     fold_user,
@@ -15,6 +15,7 @@ from interbank.names import (
     split_name,
     transaction_id_from_key,
 )
+from interbank.typed_amounts import read_amount
 from nodes.common.errors import CommandError
 from nodes.core.closed_loop.batches import is_derived_id
 from nodes.core.closed_loop.short_references import parse_short_reference
@@ -126,7 +127,7 @@ def _transaction_options(command: Any, *, is_id_required: bool = False) -> Any:
 
 def _parse_amount(text: str, currency: str, parameter: str) -> int:
     try:
-        return parse_amount(text, currency)
+        return read_amount(text, currency)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint=parameter) from None
 

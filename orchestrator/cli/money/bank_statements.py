@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from interbank.money import format_amount, format_money, parse_amount
+from interbank.money import format_amount, format_money
+from interbank.typed_amounts import read_amount
 from nodes.common.progress import Progress
 from orchestrator.cli.money.funding_files import ask
 from orchestrator.cli.options import by_option, folder_option, output_option
@@ -85,7 +86,7 @@ def deposit_statement(
     from orchestrator.config.cluster_yaml import load_config
 
     config = load_config(folder.config)
-    earlier_cash_minor = _parse(earlier_cash, parse_amount, config.currency, "--earlier-cash")
+    earlier_cash_minor = _parse(earlier_cash, read_amount, config.currency, "--earlier-cash")
     query = _read_query(files, correct, reason, config.currency)
     with connect_gateway(config) as gateway:
         preview = confirm(lambda: gateway.call(query, deadlines.slow_call_s))

@@ -14,6 +14,7 @@ from interbank.names import (
     is_user_name,
     normalize_account,
     normalize_bank,
+    normalize_iban,
     normalize_user,
     parse_identity,
     payment_id_from_key,
@@ -175,3 +176,18 @@ def test_the_documented_test_vector_holds(document):
 def test_what_cannot_name_a_payment_is_not_a_key(key):
     with pytest.raises(ValueError, match=r"idempotency key|surrogates"):
         payment_id_from_key(key)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "IBAN: DE89 3704 0044 0532 0130 00",
+        "iban de89-3704-0044-0532-0130-00",
+        "IBAN-Nr.:\u00a0DE89.3704.0044.0532.0130.00",
+        "\u202aDE89\u200b3704\u20110044/0532_0130\u00b700\u202c,",
+    ],
+)
+def test_a_pasted_iban_may_have_a_label_and_any_marks_between_its_groups(text):
+    assert normalize_iban(text) == "DE89370400440532013000"
+    with pytest.raises(ValueError, match="check digits"):
+        normalize_iban(text.replace("0532", "0523"))

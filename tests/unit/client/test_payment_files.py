@@ -139,7 +139,7 @@ XML_MISTAKES = [
     ("<NbOfTxs>2", "<NbOfTxs>3", 10, "AM18", "PmtInf's payments is 2"),
     (">12.50<", ">15.50<", 11, "AM10", "PmtInf's payments is 12.5"),
     ("2020-01-01<", "2020-02-30<", 12, "FF01", "'2020-02-30' is not a valid"),
-    (">Alice<", ">Al ice<", 13, "AC02", "U+0020 SPACE"),
+    (">Alice<", ">Al ice<", 13, "AC02", "a space"),
     ("E&lt;1", "E&#127;", 15, "FF01", "the end_to_end_id must be one line"),
     (">10.50<", ">10.505<", 16, "AM12", "2 decimals"),
     (">10.50<", ">0.00<", 16, "AM01", "zero"),
@@ -148,7 +148,7 @@ XML_MISTAKES = [
     ('"INR"', '"ABC"', 16, "AM03", "ISO 4217"),
     ("<Amt>", "<Amount/><Amt>", 16, "FF01", "'Amount': This element is not expected"),
     ("café", "x" * 140, 19, "FF01", "at most 140 characters, but has 148"),
-    ("café", "&#x202e;", 19, "FF01", "RIGHT-TO-LEFT OVERRIDE"),
+    ("café", "&#x202e;", 19, "FF01", "right-to-left override"),
     ("café", "A & B", 19, "FF01", "not well-formed"),
     ("café", "&secret;", 19, "FF01", "Entity 'secret' not defined"),
     ("café", "\udce9", 19, "FF01", "cannot be read as UTF-8"),
@@ -455,7 +455,7 @@ CSV_MISTAKES = [
     ("INR", "", 2, "AM03", "currency is missing"),
     ("bob@ICICI", "bob", 2, "AC03", "user@BANK"),
     ("E1", "E" * 36, 2, "FF01", "at most 35"),
-    ("rent", "\0", 2, "FF01", "U+0000"),
+    ("rent", "\0", 2, "FF01", "a control character"),
     ('two"', "two", 3, "FF01", "quotation marks"),
     ("two", "\udce9", 3, "FF01", "save it as UTF-8"),
     (CSV, "payer;payee;amount;currency\na@A;b@B;1,234;INR", 2, "AM12", "'1,234' is an ambiguous"),
@@ -531,7 +531,7 @@ SAMPLES = {
         ("also the payer", (rf"(?s)(<CdtrAcct>.*){IBAN}", rf"\g<1>{OTHER_IBAN}")),
     ],
     "crossriver_rtp": [
-        ("NO-BREAK SPACE", ("\xa0", " ")),
+        ("no-break space", ("\xa0", " ")),
         ("'JOHNDOE99'", ("JOHNDOE99", "JOHNDOE9")),
         ("also the payer", (r"(?s)(<CdtrAcct>.*)1123456789", r"\g<1>2")),
     ],
@@ -578,3 +578,10 @@ def test_each_payment_has_its_own_creditor_reference():
     text = pain001().replace("</RmtInf>", "<Strd><CdtrRefInf><Ref>RF19</Ref></CdtrRefInf></Strd></RmtInf>", 1)
     references = [each.creditor_reference for each in read_payment_file(text.encode()).instructions]
     assert references == ["RF19", "RF18539007547034", ""]
+
+
+@pytest.mark.parametrize("key", ["", "salaries"])
+@pytest.mark.parametrize("content", [b"", b"\n", "\r\n".encode("utf-8-sig"), " \n".encode("utf-16")])
+def test_an_empty_file_is_called_empty(content, key):
+    with pytest.raises(InvalidFile, match="the file is empty"):
+        read_payment_file(content, key, "INR")

@@ -47,8 +47,9 @@ def test_what_people_type_is_a_valid_memo_and_shown_as_it_is(memo):
 
 
 @pytest.mark.parametrize(
-    ("character", "name"), [("\t", "0009 TAB"), ("\u202e", "202E RIGHT-TO-LEFT OVERRIDE"), ("\udc80", "DC80")]
+    ("character", "name"),
+    [("\t", "a tab"), ("\u202e", "right-to-left override"), ("\udc80", "a control character")],
 )
 def test_a_rejected_memo_names_the_character(character, name):
-    with pytest.raises(ValueError, match=rf"U\+{name} at position 2"):
+    with pytest.raises(ValueError, match=rf"{name}\)? at position 2"):
         validate_memo(f"a{character}")

@@ -10,7 +10,7 @@ from functools import partial
 from msgspec.structs import replace
 from stdnum.iban import format as format_iban
 
-from interbank.names import fold_bank, fold_user
+from interbank.names import fold_bank, fold_iban, fold_user
 from interbank.v1 import payment_pb2
 from interbank.v1 import payout_pb2 as pb
 from nodes.common.clock import clock
@@ -250,7 +250,7 @@ async def _read_premises(request: pb.SetPayoutDestinationRequest, engine: Paymen
     """Return the previous IBAN, which a member or a departure can change without an operator's request."""
     old = await engine.query(partial(_load, name := parse_name(request.user)))
     iban = old.iban if old else ""
-    if iban == "".join(request.iban.split()).upper():  # The request itself may have set it.
+    if iban == fold_iban(request.iban):  # The request itself may have set it.
         return {}
     names = await engine.query(partial(load_name_premises, [name]))
     return {f"the IBAN of {name}": (iban, old.holder if old else ""), **names}

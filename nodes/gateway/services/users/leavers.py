@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 from hashlib import sha256
 
-from interbank.names import fold_user, is_user_name
+from interbank.names import fold_iban, fold_user, is_user_name
 from interbank.v1 import admin_pb2 as pb
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED
 from interbank.v1.proposal_pb2 import STEP_STATE_DECLINED, STEP_STATE_DONE, STEP_STATE_LEFT, ProposalStep
@@ -96,7 +96,7 @@ async def find_failed(requests: Sequence[pb.OffboardUserRequest], state: Gateway
         payouts[payout.user].append(payout)
     for request in requests:
         own = stored.get(name := fold_user(request.name))
-        if has_failed(_iban_of(request) or (own.iban if own else ""), own, payouts[name]):
+        if has_failed(fold_iban(request.iban) or (own.iban if own else ""), own, payouts[name]):
             failed.append(name)
     return failed
 
@@ -106,13 +106,9 @@ def describe_failed(names: Sequence[str]) -> str:
     return f"{NOTE_TEXTS[Note.FAILED_BEFORE]}: {shorten(names)}" if names else ""
 
 
-def _iban_of(request: pb.OffboardUserRequest) -> str:
-    return "".join(request.iban.split()).upper()
-
-
 async def warn_of_replaced_ibans(requests: Sequence[pb.OffboardUserRequest], state: GatewayState) -> str:
     """Return a warning, without personal data, if any request replaces a stored IBAN, or else an empty string."""
-    ibans, names = {fold_user(request.name): _iban_of(request) for request in requests if request.iban}, []
+    ibans, names = {fold_user(request.name): fold_iban(request.iban) for request in requests if request.iban}, []
     for page in pages([*ibans], PAGE):
         stored = await state.store.tables.payouts.load_destinations(page)
         names += [name for name, own in stored.items() if not had_iban(own, ibans[name])]
@@ -129,7 +125,7 @@ async def describe_destinations(requests: Sequence[pb.OffboardUserRequest], stat
     def describe(request: pb.OffboardUserRequest) -> str:
         own = stored.get(fold_user(request.name))
         if request.iban:
-            iban = _iban_of(request)
+            iban = fold_iban(request.iban)
             other = f". It replaces {own.iban or 'an erased IBAN'}" if own and not had_iban(own, iban) else ""
             return f"{iban}, {' '.join(request.holder.split())} (entered by staff){other}"
         if own and not is_void(own, users[own.user]):

@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import partial
 
-from interbank.names import fold_user, is_user_name
+from interbank.names import fold_iban, fold_user, is_user_name
 from interbank.v1 import admin_pb2 as pb
 from interbank.v1.payment_pb2 import Balance
 from nodes.core.closed_loop.payout_destinations import is_void
@@ -110,7 +110,7 @@ async def load_departure(request: pb.OffboardUserRequest, state: GatewayState) -
 
 def _is_stored_by(request: pb.OffboardUserRequest, destination: PayoutDestination | None) -> bool:
     """Return whether staff have entered the request's own IBAN, as a departure does just before it begins."""
-    iban = "".join(request.iban.split()).upper()
+    iban = fold_iban(request.iban)
     return bool(iban and destination and (destination.source, destination.iban) == (DestinationSource.STAFF, iban))
 
 

@@ -181,7 +181,7 @@ def test_damage_to_any_byte_of_a_zip_file_is_refused_or_harmless():
         assert message.startswith("file0")
 
 
-@pytest.mark.parametrize(("text", "minor"), [("4.90", 490), (" -€1,200", -120_000), ("+0", 0)])
+@pytest.mark.parametrize(("text", "minor"), [("4.90", 490), (" -€1.200,00", -120_000), ("+0", 0)])
 def test_a_difference_may_have_a_sign(text, minor):
     assert parse_difference(text, "EUR") == minor
 

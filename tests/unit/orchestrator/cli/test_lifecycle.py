@@ -276,3 +276,10 @@ def test_export_host_writes_the_same_files_as_init_and_leaves_the_cluster_starta
     for name in "payments.service", "payments.conf":
         assert (tmp_path / "again" / name).read_text() == (tmp_path / "campus/host" / name).read_text()
     assert not load_config(tmp_path / "campus/cluster.yaml").folder.read_deployment()
+
+
+def test_init_reads_amounts_as_every_command_does(run, tmp_path):
+    assert run(*REAL, "--per-payment=1,250")[0] != 0
+    assert run(*REAL, "--per-payment=145,50", "--per-day=1.250,00", "--free-ports")[0] == 0
+    limits = load_config(next(tmp_path.rglob("cluster.yaml"))).default_limits
+    assert limits.to_minor("EUR") == {"per_payment_minor": 14550, "per_day_minor": 125000}

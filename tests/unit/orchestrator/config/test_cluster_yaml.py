@@ -251,6 +251,8 @@ def test_a_bank_may_be_called_no(read):
             MINIMAL + "clients: [till, my_shop]",
             "clients.1: 'my_shop' is not a valid name for a client: 1 to 32 characters from a-z",
         ),
+        (MINIMAL + "operator: {name: Student\u00a0Union}", "no-break space"),
+        (MINIMAL + "clients: [my\u00a0till]", "no-break space"),
         (
             MINIMAL + "clients: [operator]",
             "clients.0: 'operator' is reserved for one of the cluster's own certificates",

@@ -52,7 +52,10 @@ def test_a_balance_may_be_a_json_number_and_is_read_exactly(number, minor):
     ("merchant", "error"),
     [
         ({}, ".name: is missing"),
-        ({"name": "a\u202eb"}, ".name: must be one line of visible characters: remove U+202E"),
+        (
+            {"name": "a\tb"},
+            ".name: must be one line of visible characters: remove a tab",
+        ),
         (
             {"name": "a", "origin": []},
             ".origin: unknown key; the valid keys here are: name, origins, cashier, float_size",
@@ -98,7 +101,7 @@ def test_all_errors_are_reported_at_once():
         ({"name": "../x"}, "users[0].name: '../x' is not a valid name for a user"),
         ({"name": ""}, "users[0].name: '' is not a valid name for a user"),
         ({"name": "x" * 65}, "users[0].name: must be 1 to 64 characters"),
-        ({"name": "\u0430lice"}, "U+0430 CYRILLIC SMALL LETTER A"),
+        ({"name": "\u0430lice"}, "cyrillic small letter a"),
         ({"name": "\ud800"}, "users[0].name: "),
         ({"name": None}, "users[0].name: must be a string"),
         ({"role": "Customer"}, "users[0].role: must be customer, operator or auditor"),

@@ -139,3 +139,11 @@ def test_a_partial_capture_shows_what_was_taken_and_what_was_released():
 @pytest.mark.slow
 def test_an_unavailable_bank_is_named_beside_the_other_balances():
     assert "HDFC" in render_balances(Balances((Balance("alice@SBI", 9, 0, 9, "INR"),), ("HDFC",))).lines[-1]
+
+
+@pytest.mark.parametrize("verb", ["refund", "capture", "charge"])
+def test_an_amount_is_read_as_on_the_pages(tmp_path, closed_at_end, verb):
+    shell, sent = closed_at_end(Shell(tmp_path, is_json=True)), []
+    setattr(shell.gateway, verb, lambda _, amount_minor, **__: sent.append(amount_minor) or view(verb))
+    shell.run("login alice", *(f"{verb} a {amount}" for amount in ("145,50", ",5", "3.", "1,250")))
+    assert sent == [14550, 50, 300]

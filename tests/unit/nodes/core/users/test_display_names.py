@@ -44,5 +44,5 @@ def test_a_shortened_name_identifies_a_person_without_showing_the_full_name(name
 
 @pytest.mark.parametrize("name", ["Café / Merchant", "shop.example/pay", "s/o Kumar"])
 def test_a_slash_is_refused_outside_an_abbreviated_relation(name):
-    with pytest.raises(ValueError, match="002F"):
+    with pytest.raises(ValueError, match="remove '/'"):
         parse_display_name(name)

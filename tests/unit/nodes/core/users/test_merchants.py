@@ -103,7 +103,7 @@ def test_a_name_may_have_a_joiner_where_its_script_needs_one(name):
     ids=ascii,
 )
 def test_a_joiner_that_would_only_disguise_a_name_is_refused(name):
-    with pytest.raises(ValueError, match=r"changes the shape of the letters: remove U\+200[CD] at position"):
+    with pytest.raises(ValueError, match=r"changes the shape of the letters: remove .*joiner\) at position"):
         parse_merchant(name, [])
 
 
