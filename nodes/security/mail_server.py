@@ -23,11 +23,24 @@ PER_MINUTE_DEFAULT = 30
 TIMEOUT_S = 30.0
 """How long the server may take for each step of the protocol."""
 _IMPLICIT_TLS_PORT = 465
+_CLOSING = aiosmtplib.SMTPStatus.domain_unavailable
+_UNKNOWN_MECHANISM = aiosmtplib.SMTPStatus.parameter_not_implemented
 _SENDER = re.compile(r"[A-Za-z0-9_+-]+(\.[A-Za-z0-9_+-]+)*@[A-Za-z0-9-]+(\.[A-Za-z0-9-]+)*")
 
 
 class MailError(Exception):
     """The mail server cannot be used at present. The message says why, and what to do about it."""
+
+
+class LoginRefused(MailError):
+    """The mail server has answered the user name and the password with the SMTP ``code``."""
+
+    def __init__(self, settings: "MailSettings", code: int) -> None:
+        super().__init__(
+            f"the mail server {settings.server} refuses the login with code {code}:"
+            f" check `mail.username` and {settings.password_file}"
+        )
+        self.code = code
 
 
 def parse_sender(text: str) -> str:
@@ -79,10 +92,9 @@ class MailSettings:
     language: str = "en"
     per_minute: int = PER_MINUTE_DEFAULT
 
-    def read_credentials(self) -> tuple[str, ssl.SSLContext]:
-        """Return the password, and the context that verifies the server. Raises `ConfigError`."""
+    def _read_password(self) -> str:
         try:
-            lines = self.password_file.read_text("utf-8").splitlines()
+            lines = self.password_file.read_text("utf-8-sig").splitlines()
         except (OSError, UnicodeError) as error:
             reason = error.strerror if isinstance(error, OSError) else "not UTF-8"
             raise ConfigError(
@@ -90,8 +102,20 @@ class MailSettings:
             ) from None
         if len(lines) != 1 or not lines[0]:
             raise ConfigError(f"{self.password_file} has no password: write it into that file, as one line")
+        return lines[0]
+
+    def read_login(self) -> bytes:
+        """Return the server, the user name and the password as one secret value. Raises `MailError`."""
         try:
-            return lines[0], ssl.create_default_context(cafile=self.ca_file)
+            return f"{self.server}\n{self.username or self.sender}\n{self._read_password()}".encode()
+        except ConfigError as error:
+            raise MailError(str(error)) from error
+
+    def read_credentials(self) -> tuple[str, ssl.SSLContext]:
+        """Return the password, and the context that verifies the server. Raises `ConfigError`."""
+        password = self._read_password()
+        try:
+            return password, ssl.create_default_context(cafile=self.ca_file)
         except OSError as error:
             raise ConfigError(f"{self.ca_file} is not a readable PEM file: correct `mail.ca_file`") from error
 
@@ -105,8 +129,6 @@ class MailSettings:
         connection = aiosmtplib.SMTP(
             hostname=host,
             port=port,
-            username=self.username or self.sender,
-            password=password,
             local_hostname=self.sender.partition("@")[2],
             use_tls=port == _IMPLICIT_TLS_PORT,
             start_tls=port != _IMPLICIT_TLS_PORT,
@@ -115,6 +137,7 @@ class MailSettings:
         )
         try:
             await connection.connect()
+            await _log_in(connection, self.username or self.sender, password)
         except BaseException as error:
             connection.close()
             if isinstance(error, aiosmtplib.SMTPException | OSError | ValueError):
@@ -133,10 +156,10 @@ class MailSettings:
 
     def explain(self, error: Exception) -> MailError:
         """Describe a failure. The server's own words are left out, because they could quote a mail's link."""
-        if isinstance(error, aiosmtplib.SMTPAuthenticationError):
-            problem = f"refuses the login with code {error.code}: check `mail.username` and {self.password_file}"
-        elif isinstance(error, aiosmtplib.SMTPSenderRefused):
-            problem = f"refuses the sender with code {error.code}: check `mail.sender`"
+        if isinstance(error, aiosmtplib.SMTPAuthenticationError) and error.code != _CLOSING:
+            return LoginRefused(self, error.code)
+        if isinstance(error, aiosmtplib.SMTPSenderRefused):
+            problem = f"refuses the sender with code {error.code}: check `mail.sender`, and its sending limit"
         elif isinstance(error, aiosmtplib.SMTPResponseException):
             problem = f"responds with code {error.code}: check its log, and `mail.per_minute`"
         elif any(isinstance(each, ssl.SSLError) for each in (error, error.__cause__)):
@@ -146,6 +169,26 @@ class MailSettings:
         else:
             problem = "does not offer STARTTLS and a login with a password: check the port in `mail.server`"
         return MailError(f"the mail server {self.server} {problem}")
+
+
+async def _log_in(connection: aiosmtplib.SMTP, username: str, password: str) -> None:
+    """Offer the password once. `SMTP.login` repeats it with each mechanism, and each counts towards a ban."""
+    await connection.ehlo()
+    mechanisms = {
+        "plain": connection.auth_plain,
+        "login": connection.auth_login,
+        "cram-md5": connection.auth_crammd5,
+    }
+    for name, log_in in mechanisms.items():
+        if name in connection.server_auth_methods:
+            try:
+                await log_in(username, password)
+            except aiosmtplib.SMTPAuthenticationError as error:
+                if error.code != _UNKNOWN_MECHANISM:
+                    raise
+            else:
+                return
+    raise aiosmtplib.SMTPNotSupported("the server accepts no password")
 
 
 @dataclass(frozen=True, kw_only=True)

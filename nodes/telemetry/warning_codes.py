@@ -42,6 +42,7 @@ class WarningCode(StrEnum):
     PAYOUT_UNRESOLVED = auto()
     PAYOUT_MISMATCH = auto()
     MAIL_FAILING = auto()
+    MAIL_POSTPONED = auto()
     MAIL_REJECTED = auto()
     MAIL_UNCONFIRMED = auto()
     COMMIT_LOG_BEHIND = auto()

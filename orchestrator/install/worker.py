@@ -15,14 +15,13 @@ from pathlib import Path
 from typing import Any
 
 import click
-from aiosmtplib import SMTPAuthenticationError
 from msgspec import Struct, json, structs
 
 from interbank.names import split_address
 from nodes.common.errors import CommandError, ConfigError
 from nodes.common.files import atomic_write
 from nodes.common.platform import set_parent_death_signal
-from nodes.security.mail_server import MailError, MailSettings
+from nodes.security.mail_server import LoginRefused, MailError, MailSettings
 from nodes.storage.errors import DatabaseError
 from orchestrator.admin.storage.disks import find_backup_directory, read_backup_place
 from orchestrator.backup.keys import Keys, find_keys
@@ -240,10 +239,8 @@ def _can_log_in(mail: MailSettings) -> bool:
     """Return whether the mail server accepts the password. Raises `MailError` for any other problem."""
     try:
         asyncio.run(mail.check())
-    except MailError as error:
-        if isinstance(error.__cause__, SMTPAuthenticationError):
-            return False
-        raise
+    except LoginRefused:
+        return False
     return True
 
 

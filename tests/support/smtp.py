@@ -1,10 +1,12 @@
 """A real SMTP server that requires STARTTLS and a password, keeps what it receives, and can misbehave."""
 
 import asyncio
+import math
 import re
 import ssl
 from email import message_from_bytes, policy
 from email.message import EmailMessage
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
@@ -18,6 +20,7 @@ from tests.support.credentials import Authority
 from tests.support.timing import wait_until
 
 SENDER, USERNAME, PASSWORD = "pay@campus.example", "postmaster", "the mail s3cret"
+HANG_UP = "hang up"
 
 
 def link_in(mail: EmailMessage) -> str:
@@ -26,11 +29,39 @@ def link_in(mail: EmailMessage) -> str:
     return link
 
 
+class _Protocol(SMTP):
+    """A session that fails where its server's ``failures`` say so. The greeting counts as the command CONNECT."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        for command, method in self._smtp_methods.items():
+            self._smtp_methods[command] = partial(self._answer, command, method)
+
+    async def _answer(self, command: str, method: Any, argument: str) -> None:
+        self.event_handler.logins += command == "AUTH"
+        if not await self._fail(command):
+            await method(argument)
+
+    async def _handle_client(self) -> None:
+        if await self._fail("CONNECT"):
+            self.transport.close()
+        else:
+            await super()._handle_client()
+
+    async def _fail(self, command: str) -> bool:
+        failure = self.event_handler.failures.get(command)
+        if failure == HANG_UP:
+            self.transport.abort()
+        elif failure:
+            await self.push(failure)
+        return bool(failure)
+
+
 class _Controller(Controller):
     """A controller that closes its connections when it stops, as a server's process would."""
 
     def factory(self) -> SMTP:
-        self.protocols.append(protocol := SMTP(self.handler, **self.SMTP_kwargs))
+        self.protocols.append(protocol := _Protocol(self.handler, **self.SMTP_kwargs))
         return protocol
 
     def start(self) -> None:
@@ -53,6 +84,9 @@ class _Controller(Controller):
 class SmtpServer:
     """The server, whose CA is in the new directory ``folder``. It runs inside ``with``, and after `start`.
 
+    ``failures`` maps a command, such as ``MAIL``, to the response that replaces the usual one, or to `HANG_UP`.
+    Once ``quota`` mails have arrived, every recipient gets a bare 550, as at a provider's sending limit.
+
     ``messages`` contains the accepted mails, and ``recipients`` the envelope's recipients of each. A test may set
     ``is_slow``, which withholds the response to a recipient, ``reply``, such as ``451 later``, which is the
     response to every mail, and ``refused``, which maps an address to a response such as ``550 unknown``.
@@ -71,6 +105,8 @@ class SmtpServer:
         self.logins = self.attempts = 0
         self.is_slow, self.reply = False, ""
         self.refused: dict[str, str] = {}
+        self.failures: dict[str, str] = {}
+        self.quota = math.inf
 
     def configure(self, cluster: Path, *, per_minute: int = 6000, language: str = "en") -> None:
         """Add the section `mail` to the cluster.yaml in the directory ``cluster``, which must have a console."""
@@ -128,7 +164,6 @@ class SmtpServer:
         self.stop()
 
     def _authenticate(self, _server: object, session: Any, *arguments: Any) -> AuthResult:
-        self.logins += 1
         session.is_known = (arguments[-1].login, arguments[-1].password) == (USERNAME.encode(), PASSWORD.encode())
         return AuthResult(success=session.is_known, handled=False)
 
@@ -138,6 +173,8 @@ class SmtpServer:
             await asyncio.sleep(0.02)
         if not getattr(session, "is_known", False):
             return "530 5.7.0 Authentication required"
+        if len(self.messages) >= self.quota:
+            return "550 Requested action not taken: mailbox unavailable"
         if address in self.refused:
             return self.refused[address]
         envelope.rcpt_tos.append(address)

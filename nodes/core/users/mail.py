@@ -12,6 +12,7 @@ import re
 from collections.abc import Iterator
 from enum import IntEnum
 
+import idna
 from msgspec import json
 
 from nodes.core.models import Record
@@ -54,7 +55,7 @@ class MailState(IntEnum):
     QUEUED = 0
     SENT = 1
     REJECTED = 2
-    """The mail server has refused the recipient for good."""
+    """The mail was given up, as `nodes.core.users.mail_refusals` decides."""
 
 
 class Mail(Record, frozen=True):
@@ -68,11 +69,17 @@ class Mail(Record, frozen=True):
     """When to try next, or when the mail was sent or rejected."""
     state: MailState = MailState.QUEUED
     attempts: int = 0
-    """The number of temporary failures."""
+    """How often the mail was postponed."""
     language: str = ""
     """The language of the page on which a link was requested."""
     address: str = ""
     """The recipient of an `ADDRESS_NOTICE`. Every other mail goes to the address on record."""
+    refused_since_us: int = 0
+    """Since when the server has been refusing a queued mail, or 0 if it has not refused it."""
+    refusal_code: int = 0
+    """The SMTP code of the last refusal, or 0 if the server did not answer."""
+    is_in_doubt: bool = False
+    """Whether the server has refused this queued mail, and may be refusing every other mail too."""
 
 
 def mail_id(user: str, kind: MailKind) -> str:
@@ -101,9 +108,21 @@ def restore_dots(text: str) -> str:
 
 
 def address_in(contact: str) -> str:
-    """Return the email address in a contact, or an empty string unless it contains exactly one, which is valid."""
+    """Return the email address in a contact, or an empty string unless it contains exactly one, which is valid.
+
+    The result is ASCII, so ``a@müller.example`` becomes ``a@xn--mller-kva.example``.
+    """
     found = [word for word in re.split(r"[ ,;<>()]", contact) if "@" in word]
-    return found[0] if len(found) == 1 and _ADDRESS.fullmatch(found[0]) else ""
+    if len(found) != 1:
+        return ""
+    mailbox, _, domain = found[0].partition("@")
+    if not domain.isascii():
+        try:
+            domain = idna.encode(domain, uts46=True).decode()
+        except UnicodeError:
+            return ""
+    address = f"{mailbox}@{domain}"
+    return address if _ADDRESS.fullmatch(address) else ""
 
 
 def is_ordinary_member(user: User) -> bool:

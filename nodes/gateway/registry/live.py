@@ -151,6 +151,10 @@ class LiveRegistry:
         era = "".join(each.action for each in await state.store.recoveries() if each.node == GATEWAY)
         return LinkSigner(self._mail_key, era)
 
+    def fingerprint_mail_login(self, login: bytes) -> str:
+        """Return a value that changes with the login at the mail server, but does not help to guess it."""
+        return hmac.digest(self._mail_key, b"login " + login, "sha256").hex()
+
     async def commit_users(  # noqa: PLR0913 - the erasable values are not part of the records
         self,
         state: GatewayState,

@@ -165,6 +165,7 @@ def exit_code_of_start(nodes: Nodes, remote_banks: Collection[str]) -> int:
             WarningCode.TRANSACTION_LOG_BEHIND,
             *REAL_MONEY_WARNINGS,
             WarningCode.MAIL_FAILING,
+            WarningCode.MAIL_POSTPONED,
             WarningCode.MAIL_REJECTED,
             WarningCode.MAIL_UNCONFIRMED,
             WarningCode.ALERTS_FAILING,

@@ -5,8 +5,6 @@
 
 from dataclasses import dataclass, field
 
-from msgspec.structs import replace
-
 from nodes.core.closed_loop.payout_destinations import voided_request_at_us
 from nodes.core.users.display_names import DisplayName
 from nodes.core.users.mail import LIFETIMES_US, Mail, MailKind, MailState, address_in
@@ -30,6 +28,8 @@ class Letter:
     """The token of the activation link. It is empty in a notice."""
     is_reset: bool
     """Whether the member already has a password or a passkey."""
+    written_at_us: int
+    """The time from which the link's lifetime counts."""
     has_lost_request: bool = False
     """Whether her payout request is void, so that she must ask again."""
 
@@ -51,32 +51,40 @@ async def prepare(registry: LiveRegistry, mail: Mail, now_us: int, state: Gatewa
         is_reset = bool(user.password_digest or user.passkeys)
         destination = await state.store.tables.payouts.load_destination(user.name)
         has_lost_request = bool(voided_request_at_us(destination, user))
-        return Letter(mail, recipient, mail.language or row.language, token, is_reset, has_lost_request)
-    await _finish(mail, None, state)
+        return Letter(mail, recipient, mail.language or row.language, token, is_reset, now_us, has_lost_request)
+    await update(mail, None, state)
     return None
 
 
 async def mark_sent(mail: Mail, now_us: int, state: GatewayState) -> None:
-    """Record that the server has accepted a mail. Pass the time that `prepare` got."""
-    sent = replace(mail, state=MailState.SENT, due_at_us=now_us)
-    await _finish(mail, sent if mail.kind is MailKind.INVITATION else None, state)
+    """Record that the server has accepted a mail. Pass its letter's ``written_at_us``."""
+    stored = await state.store.tables.mail.of_users([mail.user])
+    if mail not in stored:
+        return
+    # The address on record works, so the mails that were given up earlier no longer need the staff.
+    dropped = [other.id for other in stored if other.state is MailState.REJECTED and not mail.address]
+    if mail.kind is MailKind.INVITATION:
+        writes = RegistryWrites(mails=[_ended(mail, MailState.SENT, now_us)], dropped_mails=dropped)
+    else:
+        writes = RegistryWrites(dropped_mails=[mail.id, *dropped])
+    await state.store.commit(GatewayChanges(registry=writes))
 
 
 async def mark_rejected(mail: Mail, now_us: int, state: GatewayState) -> None:
-    """Record that the server has refused the recipient for good. Staff see that, unless it is a former address."""
-    await _finish(mail, None if mail.address else replace(mail, state=MailState.REJECTED, due_at_us=now_us), state)
+    """Give up a mail. Staff see that, unless it goes to a former address."""
+    await update(mail, None if mail.address else _ended(mail, MailState.REJECTED, now_us), state)
 
 
-async def postpone(mail: Mail, due_at_us: int, state: GatewayState) -> None:
-    """Count a temporary failure, and try again at ``due_at_us``."""
-    await _finish(mail, replace(mail, attempts=mail.attempts + 1, due_at_us=due_at_us), state)
+def _ended(mail: Mail, outcome: MailState, now_us: int) -> Mail:
+    """Return a mail without its refusals, so that it starts afresh if a recovery queues it again."""
+    return Mail(mail.id, mail.user, mail.kind, mail.queued_at_us, now_us, outcome, language=mail.language)
 
 
 async def _is_current(mail: Mail, state: GatewayState) -> bool:
     return mail in await state.store.tables.mail.of_users([mail.user])
 
 
-async def _finish(mail: Mail, new: Mail | None, state: GatewayState) -> None:
+async def update(mail: Mail, new: Mail | None, state: GatewayState) -> None:
     """Replace or delete a mail, unless a change to its user has done so while it was being sent."""
     if await _is_current(mail, state):
         writes = RegistryWrites(mails=[new]) if new else RegistryWrites(dropped_mails=[mail.id])

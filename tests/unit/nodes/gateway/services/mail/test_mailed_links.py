@@ -101,6 +101,8 @@ def advance(monkeypatch):
         "=?utf-8?q?b?=@x.org",
         "a%y.org@x.org",
         "ä@x.org",
+        "a@ü..org",
+        "a@ü\N{FULLWIDTH COMMERCIAL AT}x.org",
     ],
 )
 def test_a_contact_without_exactly_one_plain_address_has_none(contact):
@@ -421,6 +423,12 @@ async def test_a_neighbour_who_repeats_or_varies_his_requests_does_not_use_up_he
 async def test_a_name_that_was_copied_from_a_mail_gets_a_link(office):
     await office.gateway.add("anna.s", contact="anna@example.org")
     assert await office.request_link("anna\N{ZERO WIDTH SPACE}.s")
+
+
+@pytest.mark.parametrize("typed", ["omar@Müller.example", "omar@xn--mller-kva.example"])
+async def test_an_international_domain_is_found_in_either_spelling(office, typed):
+    await office.gateway.add("omar", contact="omar@müller.example")
+    assert await office.request_link(typed)
 
 
 async def test_the_addresses_of_an_earlier_release_are_found(office):
