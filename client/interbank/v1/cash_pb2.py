@@ -27,7 +27,7 @@ from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 from interbank.v1 import payment_pb2 as interbank_dot_v1_dot_payment__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17interbank/v1/cash.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x1ainterbank/v1/payment.proto\"\xbb\x01\n\x06\x44rawer\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x10\n\x08\x63urrency\x18\x03 \x01(\t\x12\x13\n\x0b\x66loat_minor\x18\x04 \x01(\x03\x12\x15\n\rbalance_minor\x18\x05 \x01(\x03\x12\x12\n\ncash_minor\x18\x06 \x01(\x03\x12*\n\x0clast_hand_in\x18\x07 \x01(\x0b\x32\x14.interbank.v1.HandIn\x12\x14\n\x0cis_resizable\x18\x08 \x01(\x08\"g\n\x06HandIn\x12\x16\n\x0etransaction_id\x18\x01 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x02 \x01(\x03\x12/\n\x0brecorded_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\"\n\x12ListDrawersRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"W\n\x13ListDrawersResponse\x12%\n\x07\x64rawers\x18\x01 \x03(\x0b\x32\x14.interbank.v1.Drawer\x12\x19\n\x11unavailable_banks\x18\x02 \x03(\t\"t\n\x11HandInCashRequest\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x02 \x01(\x03\x12\x13\n\x0bprevious_id\x18\x03 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x14\n\x06reason\x18\x05 \x01(\tB\x04\xb0\xbb\x18\x01\"<\n\x12HandInCashResponse\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\"\x8b\x01\n\x12ResizeFloatRequest\x12\x12\n\npayment_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x63\x63ount\x18\x02 \x01(\t\x12\x16\n\x0eprevious_minor\x18\x03 \x01(\x03\x12\x13\n\x0b\x66loat_minor\x18\x04 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x14\n\x06reason\x18\x06 \x01(\tB\x04\xb0\xbb\x18\x01\"=\n\x13ResizeFloatResponse\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment2\xbb\x02\n\x0b\x43\x61shService\x12\x65\n\x0bListDrawers\x12 .interbank.v1.ListDrawersRequest\x1a!.interbank.v1.ListDrawersResponse\"\x11\x90\x02\x01\xaa\xbb\x18\n\n\x01\x02\x1a\x05\n\x03\x01\x02\x03\x12`\n\nHandInCash\x12\x1f.interbank.v1.HandInCashRequest\x1a .interbank.v1.HandInCashResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x12\x63\n\x0bResizeFloat\x12 .interbank.v1.ResizeFloatRequest\x1a!.interbank.v1.ResizeFloatResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17interbank/v1/cash.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x1ainterbank/v1/payment.proto\"\xbb\x01\n\x06\x44rawer\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x10\n\x08\x63urrency\x18\x03 \x01(\t\x12\x13\n\x0b\x66loat_minor\x18\x04 \x01(\x03\x12\x15\n\rbalance_minor\x18\x05 \x01(\x03\x12\x12\n\ncash_minor\x18\x06 \x01(\x03\x12*\n\x0clast_hand_in\x18\x07 \x01(\x0b\x32\x14.interbank.v1.HandIn\x12\x14\n\x0cis_resizable\x18\x08 \x01(\x08\"\x80\x01\n\x06HandIn\x12\x16\n\x0etransaction_id\x18\x01 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x02 \x01(\x03\x12/\n\x0brecorded_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x17\n\x0fwrite_off_minor\x18\x04 \x01(\x03\"\"\n\x12ListDrawersRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"W\n\x13ListDrawersResponse\x12%\n\x07\x64rawers\x18\x01 \x03(\x0b\x32\x14.interbank.v1.Drawer\x12\x19\n\x11unavailable_banks\x18\x02 \x03(\t\"\x8d\x01\n\x11HandInCashRequest\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x02 \x01(\x03\x12\x13\n\x0bprevious_id\x18\x03 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x14\n\x06reason\x18\x05 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x17\n\x0fwrite_off_minor\x18\x06 \x01(\x03\"f\n\x12HandInCashResponse\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\x12(\n\twrite_off\x18\x02 \x01(\x0b\x32\x15.interbank.v1.Payment\"\x8b\x01\n\x12ResizeFloatRequest\x12\x12\n\npayment_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x63\x63ount\x18\x02 \x01(\t\x12\x16\n\x0eprevious_minor\x18\x03 \x01(\x03\x12\x13\n\x0b\x66loat_minor\x18\x04 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x14\n\x06reason\x18\x06 \x01(\tB\x04\xb0\xbb\x18\x01\"=\n\x13ResizeFloatResponse\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment2\xbb\x02\n\x0b\x43\x61shService\x12\x65\n\x0bListDrawers\x12 .interbank.v1.ListDrawersRequest\x1a!.interbank.v1.ListDrawersResponse\"\x11\x90\x02\x01\xaa\xbb\x18\n\n\x01\x02\x1a\x05\n\x03\x01\x02\x03\x12`\n\nHandInCash\x12\x1f.interbank.v1.HandInCashRequest\x1a .interbank.v1.HandInCashResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x12\x63\n\x0bResizeFloat\x12 .interbank.v1.ResizeFloatRequest\x1a!.interbank.v1.ResizeFloatResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -47,20 +47,20 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CASHSERVICE'].methods_by_name['ResizeFloat']._serialized_options = b'\220\002\002\252\273\030\010\n\001\002\032\003\n\001\002'
   _globals['_DRAWER']._serialized_start=130
   _globals['_DRAWER']._serialized_end=317
-  _globals['_HANDIN']._serialized_start=319
-  _globals['_HANDIN']._serialized_end=422
-  _globals['_LISTDRAWERSREQUEST']._serialized_start=424
-  _globals['_LISTDRAWERSREQUEST']._serialized_end=458
-  _globals['_LISTDRAWERSRESPONSE']._serialized_start=460
-  _globals['_LISTDRAWERSRESPONSE']._serialized_end=547
-  _globals['_HANDINCASHREQUEST']._serialized_start=549
-  _globals['_HANDINCASHREQUEST']._serialized_end=665
-  _globals['_HANDINCASHRESPONSE']._serialized_start=667
-  _globals['_HANDINCASHRESPONSE']._serialized_end=727
-  _globals['_RESIZEFLOATREQUEST']._serialized_start=730
-  _globals['_RESIZEFLOATREQUEST']._serialized_end=869
-  _globals['_RESIZEFLOATRESPONSE']._serialized_start=871
-  _globals['_RESIZEFLOATRESPONSE']._serialized_end=932
-  _globals['_CASHSERVICE']._serialized_start=935
-  _globals['_CASHSERVICE']._serialized_end=1250
+  _globals['_HANDIN']._serialized_start=320
+  _globals['_HANDIN']._serialized_end=448
+  _globals['_LISTDRAWERSREQUEST']._serialized_start=450
+  _globals['_LISTDRAWERSREQUEST']._serialized_end=484
+  _globals['_LISTDRAWERSRESPONSE']._serialized_start=486
+  _globals['_LISTDRAWERSRESPONSE']._serialized_end=573
+  _globals['_HANDINCASHREQUEST']._serialized_start=576
+  _globals['_HANDINCASHREQUEST']._serialized_end=717
+  _globals['_HANDINCASHRESPONSE']._serialized_start=719
+  _globals['_HANDINCASHRESPONSE']._serialized_end=821
+  _globals['_RESIZEFLOATREQUEST']._serialized_start=824
+  _globals['_RESIZEFLOATREQUEST']._serialized_end=963
+  _globals['_RESIZEFLOATRESPONSE']._serialized_start=965
+  _globals['_RESIZEFLOATRESPONSE']._serialized_end=1026
+  _globals['_CASHSERVICE']._serialized_start=1029
+  _globals['_CASHSERVICE']._serialized_end=1344
 # @@protoc_insertion_point(module_scope)

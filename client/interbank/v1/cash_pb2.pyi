@@ -52,7 +52,7 @@ class Drawer(google.protobuf.message.Message):
     """True if the size can be changed, which applies to the cashier's first account."""
     @property
     def last_hand_in(self) -> Global___HandIn:
-        """The account's newest deposit or withdrawal that has neither provided nor resized the float, if there is one."""
+        """The newest hand-in, if there is one. Any deposit or withdrawal counts, unless it has provided or resized the float."""
 
     def __init__(
         self,
@@ -80,10 +80,13 @@ class HandIn(google.protobuf.message.Message):
     TRANSACTION_ID_FIELD_NUMBER: builtins.int
     AMOUNT_MINOR_FIELD_NUMBER: builtins.int
     RECORDED_AT_FIELD_NUMBER: builtins.int
+    WRITE_OFF_MINOR_FIELD_NUMBER: builtins.int
     transaction_id: builtins.str
-    """The ID of the deposit or the withdrawal."""
+    """The ID of the deposit or the withdrawal of the cash, or of the write-off if no cash was handed in."""
     amount_minor: builtins.int
     """The amount, in minor units. It is negative if the office has given cash to the cashier."""
+    write_off_minor: builtins.int
+    """The difference that was written off, in minor units. It is positive for missing cash."""
     @property
     def recorded_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """When the hand-in was recorded."""
@@ -94,9 +97,10 @@ class HandIn(google.protobuf.message.Message):
         transaction_id: builtins.str = ...,
         amount_minor: builtins.int = ...,
         recorded_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        write_off_minor: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["recorded_at", b"recorded_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "recorded_at", b"recorded_at", "transaction_id", b"transaction_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "recorded_at", b"recorded_at", "transaction_id", b"transaction_id", "write_off_minor", b"write_off_minor"]) -> None: ...
 
 Global___HandIn: typing_extensions.TypeAlias = HandIn
 
@@ -156,11 +160,12 @@ class HandInCashRequest(google.protobuf.message.Message):
     PREVIOUS_ID_FIELD_NUMBER: builtins.int
     ACTOR_FIELD_NUMBER: builtins.int
     REASON_FIELD_NUMBER: builtins.int
+    WRITE_OFF_MINOR_FIELD_NUMBER: builtins.int
     account: builtins.str
     """The cashier's account, written `user@BANK`. Required."""
     amount_minor: builtins.int
     """The cash that the office has counted, in minor units, or a negative amount if the office gives cash to the
-    cashier. It must not be 0. Any difference from `Drawer.cash_minor` stays in the drawer.
+    cashier. It may be 0 only with a write-off. Otherwise, any difference from `Drawer.cash_minor` stays in the drawer.
     """
     previous_id: builtins.str
     """The `transaction_id` of `Drawer.last_hand_in` when the cash was counted, or empty if there was none."""
@@ -170,6 +175,10 @@ class HandInCashRequest(google.protobuf.message.Message):
     """
     reason: builtins.str
     """The text of the deposit, which the cashier sees: up to 140 characters on one line. Required."""
+    write_off_minor: builtins.int
+    """The difference to write off, in minor units, or 0 for none. It must be `Drawer.cash_minor` minus `amount_minor`,
+    so it is positive for missing cash. Top-ups that follow a proposal or an interruption stay in the drawer.
+    """
     def _unary_response(self) -> HandInCashResponse: ...
     def __init__(
         self,
@@ -179,8 +188,9 @@ class HandInCashRequest(google.protobuf.message.Message):
         previous_id: builtins.str = ...,
         actor: builtins.str = ...,
         reason: builtins.str = ...,
+        write_off_minor: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "actor", b"actor", "amount_minor", b"amount_minor", "previous_id", b"previous_id", "reason", b"reason"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "actor", b"actor", "amount_minor", b"amount_minor", "previous_id", b"previous_id", "reason", b"reason", "write_off_minor", b"write_off_minor"]) -> None: ...
 
 Global___HandInCashRequest: typing_extensions.TypeAlias = HandInCashRequest
 
@@ -191,17 +201,25 @@ class HandInCashResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     PAYMENT_FIELD_NUMBER: builtins.int
+    WRITE_OFF_FIELD_NUMBER: builtins.int
     @property
     def payment(self) -> interbank.v1.payment_pb2.Payment:
-        """The deposit or the withdrawal, which is committed or declined."""
+        """The deposit or the withdrawal of the cash, which is committed or declined. It is absent if `amount_minor` is 0."""
+
+    @property
+    def write_off(self) -> interbank.v1.payment_pb2.Payment:
+        """The deposit or the withdrawal of the write-off, which is committed or declined. It is absent if none was
+        requested, or if `payment` is declined.
+        """
 
     def __init__(
         self,
         *,
         payment: interbank.v1.payment_pb2.Payment | None = ...,
+        write_off: interbank.v1.payment_pb2.Payment | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["payment", b"payment"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["payment", b"payment", "write_off", b"write_off"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["payment", b"payment", "write_off", b"write_off"]) -> None: ...
 
 Global___HandInCashResponse: typing_extensions.TypeAlias = HandInCashResponse
 

@@ -122,15 +122,16 @@ class CashServiceStub(typing.Generic[_CashServiceListDrawersType, _CashServiceHa
 
     HandInCash: _CashServiceHandInCashType
     """Records the cash that a cashier has handed in. Only one hand-in can follow each `previous_id`, so a retry
-    moves no more money, and the same cash cannot be recorded twice.
+    moves no more money, and the same cash cannot be recorded twice. The counted cash is recorded first, and any
+    write-off afterwards. If the call is interrupted between the two, a retry makes the write-off.
 
     Errors:
 
     - `INVALID_ARGUMENT`: a field is invalid.
     - `NOT_FOUND`: the account is not a cashier's, or is closed.
-    - `FAILED_PRECONDITION`: another hand-in has followed `previous_id`, the cashier has no float, or the hand-in
-      is waiting for a second operator (see `ProposalService`).
-    - `UNAVAILABLE`: the bank is unavailable. Retry with the same request.
+    - `FAILED_PRECONDITION`: another hand-in has followed `previous_id`, the cashier has no float, the write-off is
+      not the drawer's difference, or the hand-in is waiting for a second operator (see `ProposalService`).
+    - `UNAVAILABLE`, `ABORTED`: the bank is unavailable, or only the cash was recorded. Retry with the same request.
     """
 
     ResizeFloat: _CashServiceResizeFloatType
@@ -188,15 +189,16 @@ class CashServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.cash_pb2.HandInCashResponse, collections.abc.Awaitable[interbank.v1.cash_pb2.HandInCashResponse]]:
         """Records the cash that a cashier has handed in. Only one hand-in can follow each `previous_id`, so a retry
-        moves no more money, and the same cash cannot be recorded twice.
+        moves no more money, and the same cash cannot be recorded twice. The counted cash is recorded first, and any
+        write-off afterwards. If the call is interrupted between the two, a retry makes the write-off.
 
         Errors:
 
         - `INVALID_ARGUMENT`: a field is invalid.
         - `NOT_FOUND`: the account is not a cashier's, or is closed.
-        - `FAILED_PRECONDITION`: another hand-in has followed `previous_id`, the cashier has no float, or the hand-in
-          is waiting for a second operator (see `ProposalService`).
-        - `UNAVAILABLE`: the bank is unavailable. Retry with the same request.
+        - `FAILED_PRECONDITION`: another hand-in has followed `previous_id`, the cashier has no float, the write-off is
+          not the drawer's difference, or the hand-in is waiting for a second operator (see `ProposalService`).
+        - `UNAVAILABLE`, `ABORTED`: the bank is unavailable, or only the cash was recorded. Retry with the same request.
         """
 
     @abc.abstractmethod

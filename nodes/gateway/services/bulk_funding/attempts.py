@@ -1,12 +1,13 @@
 """Finds what has become of the rows of a batch of deposits or withdrawals.
 
 A decline is final for its payment ID, so a row needs a new ID for each attempt. The IDs form a `Series`: they
-share their first 12 bytes, and end with the attempt's number. There are three kinds of series:
+share their first 12 bytes, and end with the attempt's number. There are four kinds of series:
 
     the series of   is derived from                                and commits
     a row ID        that row ID alone                              at most once
     an account      the account, and the batch's kind and key      once for each of the account's rows
     a payout        the payout's ID, and the kind                  at most once
+    a write-off     the row ID of its hand-in                      at most once
 
 Earlier releases have used the same IDs, so the derivation must never change.
 """
@@ -17,6 +18,7 @@ from operator import attrgetter
 
 from interbank.payment_files import file_payment_id
 from nodes.core.closed_loop.payouts import first_payment_id
+from nodes.core.closed_loop.write_offs import first_write_off_id
 from nodes.core.kinds import FUNDING
 from nodes.core.models import BY_OPERATOR, PAYMENT_ID_BYTES, Decision, Kind
 from nodes.core.validation import format_payment_id, parse_payment_id
@@ -64,6 +66,13 @@ class Series:
         The two share their prefix, so load them separately.
         """
         series = cls(format_payment_id(first_payment_id(payout_id, kind)))
+        series.last_id = series.first_id[:-2] + b"\xff\xff"
+        return series
+
+    @classmethod
+    def of_write_off(cls, row_id: str) -> "Series":
+        """Return the series of a hand-in's write-off. The two share their prefix, so load them separately."""
+        series = cls(format_payment_id(first_write_off_id(cls.of_row_id(row_id).first_id)))
         series.last_id = series.first_id[:-2] + b"\xff\xff"
         return series
 

@@ -81,6 +81,11 @@ class Funder:
         decided = await self._commit_once({key: Series.of_payout(key, kind) for key in orders}, orders, ())
         return [decided[payout.id] for payout in payouts]
 
+    async def order_in_series(self, kind: Kind, row: Row, series: Series, actor: str) -> Decision:
+        """Like `order`, for one row under the IDs of ``series``, to which the decision is added."""
+        decided = await self._commit_once({"": series}, {"": parse_row(kind, row, self._currency, actor)}, ())
+        return decided[""]
+
     async def _commit_once(
         self, series: Mapping[str, Series], orders: Mapping[str, Transaction], by_hand: Container[_Effect]
     ) -> dict[str, Decision]:

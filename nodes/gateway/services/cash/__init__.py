@@ -1,1 +1,1 @@
-"""The cashiers' `floats` and `drawers`, and the `service` with which the office records their cash."""
+"""The cashiers' `floats`, `drawers` and `hand_ins`, and the `service` with which the office records cash."""

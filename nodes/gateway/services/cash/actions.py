@@ -8,34 +8,71 @@ from interbank.names import format_transaction_id, split_account
 from interbank.v1 import cash_pb2 as pb
 from interbank.v1 import proposal_pb2
 from nodes.core.models import Transaction
+from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
-from nodes.gateway.services.cash import drawers
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.cash import drawers, hand_ins
 from nodes.gateway.services.payments.operator_orders import judge_order, name_account
-from nodes.gateway.services.proposals.action import Action, Description, Scope, warn
+from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
+from nodes.gateway.services.proposals.premises import Premises
+from nodes.presentation.declines import explain_decline
 
 
 async def _describe_hand_in(request: pb.HandInCashRequest, scope: Scope) -> Description:
-    _, row = drawers.parse_hand_in(request)
-    drawer = await drawers.check_hand_in(scope.engine, request)
+    hand_in = await hand_ins.load_hand_in(scope.engine, request)
+    drawer = await hand_ins.check_hand_in(scope.engine, request, hand_in)
     money = partial(format_money, currency=drawer.currency)
-    amount, left_minor = money(row.amount_minor), drawer.cash_minor - request.amount_minor
-    if request.amount_minor > 0:
-        title, label = f"Record that {drawer.name} has handed in {amount}", "Counted"
+    amount, label = money(abs(request.amount_minor)), "Counted"
+    if not hand_in.cash.is_left:
+        title = f"Record a difference in the drawer of {drawer.name}"
+        effect = f"The {amount} has already been recorded." if request.amount_minor else "No cash is handed in."
+    elif request.amount_minor > 0:
+        title = f"Record that {drawer.name} has handed in {amount}"
         effect = f"{amount} is deposited into the float, and counts as cash in the office."
     else:
         title, label = f"Record that the office has given {amount} to {drawer.name}", "Given to the cashier"
         effect = f"{amount} is withdrawn from the float, and no longer counts as cash in the office."
+    left_minor = drawer.cash_minor - (request.amount_minor if hand_in.cash.is_left else 0)
+    warning = ""
+    if request.write_off_minor:
+        difference = money(abs(request.write_off_minor))
+        title += f", and write off {difference}"
+        if request.write_off_minor > 0:
+            warning = f"{difference} is missing. It is written off as your loss, and deposited into the float."
+        else:
+            warning = f"{difference} is over. It is written off as your gain, and withdrawn from the float."
+    elif left_minor:
+        warning = f"The amount differs from the drawer, which will still show {money(left_minor)}."
     details = [
         ("Cashier", drawer.name),
         ("Account", drawer.account),
         ("Cash in the drawer", money(drawer.cash_minor)),
         (label, amount),
-        ("Difference", money(-left_minor) if left_minor else "None"),
+        ("Difference", money(-(request.write_off_minor or left_minor)) if warning else "None"),
         ("Effect", f"{effect} Later top-ups stay in the drawer."),
-        ("Reason", row.reason),
+        ("Reason", hand_in.cash.row.reason),
     ]
-    warning = f"The amount differs from the drawer, which will still show {money(left_minor)}."
-    return Description(title, details + warn(warning if left_minor else ""))
+    return Description(title, details + warn(warning))
+
+
+async def _read_hand_in_premises(request: pb.HandInCashRequest, engine: PaymentEngine, _: Access) -> Premises:
+    """Return the size of the float, because correcting that size may explain the difference."""
+    if not request.write_off_minor:
+        return {}
+    return {"the size of the float": (await drawers.find_drawer(engine, request.account)).float_minor}
+
+
+async def _is_handed_in(request: pb.HandInCashRequest, scope: Scope) -> bool:
+    return (await hand_ins.load_hand_in(scope.engine, request)).is_complete
+
+
+def _judge_hand_in(response: pb.HandInCashResponse) -> Outcome:
+    if reason := response.payment.reason:
+        return proposal_pb2.PROPOSAL_STATE_REFUSED, f"the transaction was declined ({explain_decline(reason)})"
+    if reason := response.write_off.reason:
+        state = DONE[0] if response.HasField("payment") else proposal_pb2.PROPOSAL_STATE_REFUSED
+        return state, f"the write-off was declined ({explain_decline(reason)}), so the difference is in the drawer"
+    return DONE
 
 
 HAND_IN_CASH = Action(
@@ -43,9 +80,10 @@ HAND_IN_CASH = Action(
     # A hand-in cancels the account's waiting deposits too, because they may be for the same cash.
     subject=lambda request: name_account(request.account),
     describe=_describe_hand_in,
+    premises=_read_hand_in_premises,
     effect=attrgetter("previous_id"),
-    is_repeat=lambda request, scope: drawers.is_handed_in(scope.engine, request),
-    judge=judge_order,
+    is_repeat=_is_handed_in,
+    judge=_judge_hand_in,
 )
 
 

@@ -1,8 +1,6 @@
-"""Reads the cashiers' drawers, and checks a hand-in or a new size against them.
+"""Reads the cashiers' drawers, and checks a new size against them.
 
-A hand-in has no record apart from its deposit. Its row ID is derived from the account's previous hand-in, so two
-requests for the same cash share one row ID, which commits at most once. The transaction that resizes a float is
-not a hand-in, and the end of its payment ID says so.
+The transaction that resizes a float is not a hand-in, and the end of its payment ID says so.
 """
 
 from functools import partial
@@ -15,6 +13,7 @@ from interbank.payment_files import file_payment_id
 from interbank.v1 import cash_pb2 as pb
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED
 from nodes.core.closed_loop.batches import Row
+from nodes.core.closed_loop.write_offs import is_write_off
 from nodes.core.kinds import FUNDING
 from nodes.core.models import Decision, Kind, Transaction
 from nodes.core.users.registry import User
@@ -22,7 +21,7 @@ from nodes.core.validation import parse_payment_id
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
-from nodes.gateway.services.bulk_funding.attempts import load_outcomes
+from nodes.gateway.services.bulk_funding.attempts import prefix_of
 from nodes.gateway.services.bulk_funding.codec import parse_row
 from nodes.gateway.services.cash.floats import find_committed, find_provision, float_bank, load_float_minor
 from nodes.gateway.services.payments.codec import payment_id_from_request
@@ -31,7 +30,7 @@ from nodes.storage.search import terms
 
 _RESIZING_MARK = 0xF10A7000
 """The last four bytes of the payment ID of a transaction that resizes a float. It must never change."""
-_START_AGAIN = "open the drawer's page, and check what is left to do"
+START_AGAIN = "open the drawer's page, and check what is left to do"
 
 
 async def list_drawers(engine: PaymentEngine, name: str = "") -> pb.ListDrawersResponse:
@@ -67,14 +66,27 @@ async def _read_records(user: User, bank: str, state: ReadState) -> pb.Drawer:
     drawer = pb.Drawer(account=f"{user.name}@{bank}", is_resizable=bank == float_bank(user))
     drawer.float_minor = await load_float_minor(store, user, bank, until)
     if decision := await find_hand_in(user.name, bank, range(until, 0, -1), state):
-        drawer.last_hand_in.transaction_id = format_transaction_id(*decision.transaction.key)
-        drawer.last_hand_in.amount_minor = _signed_minor(decision.transaction)
-        drawer.last_hand_in.recorded_at.FromMicroseconds(decision.decided_at_us)
+        drawer.last_hand_in.CopyFrom(await _describe_hand_in(user.name, bank, decision, state))
     return drawer
 
 
+async def _describe_hand_in(name: str, bank: str, newest: Decision, state: ReadState) -> pb.HandIn:
+    """Return the hand-in whose newest transaction is given. Its first transaction identifies it."""
+    hand_in, first = pb.HandIn(), newest
+    if is_write_off(payment_id := newest.transaction.payment_id):
+        hand_in.write_off_minor = signed_minor(newest.transaction)
+        earlier = await find_hand_in(name, bank, range(newest.sequence - 1, 0, -1), state)
+        if earlier and prefix_of(earlier.transaction.payment_id) == prefix_of(payment_id):
+            first = earlier
+    if not is_write_off(first.transaction.payment_id):
+        hand_in.amount_minor = signed_minor(first.transaction)
+    hand_in.transaction_id = format_transaction_id(*first.transaction.key)
+    hand_in.recorded_at.FromMicroseconds(first.decided_at_us)
+    return hand_in
+
+
 async def find_hand_in(name: str, bank: str, sequences: range, state: ReadState) -> Decision | None:
-    """Return a cashier's first hand-in in the order of ``sequences``, if there is one."""
+    """Return the first transaction of a cashier's hand-ins in the order of ``sequences``, if there is one."""
     provision = await find_provision(state.store, name, bank, state.last_sequence)
     async for decision in find_committed(state.store, terms.by_user(name, bank), FUNDING, sequences):
         transaction = decision.transaction
@@ -85,7 +97,8 @@ async def find_hand_in(name: str, bank: str, sequences: range, state: ReadState)
     return None
 
 
-def _signed_minor(transaction: Transaction) -> int:
+def signed_minor(transaction: Transaction) -> int:
+    """Return what a deposit or a withdrawal adds to its account."""
     return transaction.amount_minor if transaction.kind is Kind.DEPOSIT else -transaction.amount_minor
 
 
@@ -96,7 +109,8 @@ def parse_account(text: str) -> tuple[str, str]:
     return account
 
 
-async def _find_drawer(engine: PaymentEngine, account: str) -> pb.Drawer:
+async def find_drawer(engine: PaymentEngine, account: str) -> pb.Drawer:
+    """Return the drawer of a request's ``account``. Raises `RpcError`."""
     name, bank = parse_account(account)
     listed = await list_drawers(engine, name)
     if bank in listed.unavailable_banks:
@@ -105,55 +119,6 @@ async def _find_drawer(engine: PaymentEngine, account: str) -> pb.Drawer:
         if drawer.account == f"{name}@{bank}":
             return drawer
     raise NotFound(f"{name}@{bank} is not the open account of a cashier")
-
-
-def _to_row(account: str, change_minor: int, reason: str, row_id: str = "") -> tuple[Kind, Row]:
-    row = Row("@".join(parse_account(account)), abs(change_minor), parse_reason(reason), row_id, is_cash=True)
-    return Kind.DEPOSIT if change_minor > 0 else Kind.WITHDRAWAL, row
-
-
-# -- hand-ins -------------------------------------------------------------------
-
-
-def parse_hand_in(request: pb.HandInCashRequest) -> tuple[Kind, Row]:
-    """Return the deposit or the withdrawal of a hand-in. Raises `InvalidArgument`."""
-    check_field("amount_minor", 0 < abs(request.amount_minor) <= PAYMENT_MAX, "must be an amount other than 0")
-    row_id = f"hand in {'@'.join(parse_account(request.account))} after {request.previous_id}"
-    return _to_row(request.account, request.amount_minor, request.reason, row_id)
-
-
-async def is_handed_in(engine: PaymentEngine, request: pb.HandInCashRequest) -> bool:
-    """Return whether a hand-in has been recorded. Raises `FailedPrecondition` if it has another amount."""
-    _, row = parse_hand_in(request)
-    outcomes = await engine.query(lambda state: load_outcomes(state.store, [row.row_id]))
-    if (outcome := outcomes.get(row.row_id)) and outcome.is_committed:
-        require_same_hand_in(outcome, request)
-        return True
-    return False
-
-
-def require_same_hand_in(decision: Decision, request: pb.HandInCashRequest) -> None:
-    """Raise `FailedPrecondition` if the row ID of a hand-in has been committed with another amount."""
-    transaction = decision.transaction
-    if decision.is_committed and _signed_minor(transaction) != request.amount_minor:
-        raise _overtaken(_signed_minor(transaction), transaction.currency)
-
-
-async def check_hand_in(engine: PaymentEngine, request: pb.HandInCashRequest) -> pb.Drawer:
-    """Return the drawer of a hand-in that has not been recorded. Raises `RpcError` if the hand-in is refused."""
-    drawer = await _find_drawer(engine, request.account)
-    if drawer.last_hand_in.transaction_id != request.previous_id:
-        raise _overtaken(drawer.last_hand_in.amount_minor, drawer.currency)
-    if not drawer.float_minor:
-        raise FailedPrecondition(f"{drawer.account} has no float: deposit the float first")
-    return drawer
-
-
-def _overtaken(amount_minor: int, currency: str) -> FailedPrecondition:
-    return FailedPrecondition(
-        f"the drawer's last hand-in is now one of {format_money(amount_minor, currency)}, which may be the same"
-        f" cash, so nothing was recorded: {_START_AGAIN}"
-    )
 
 
 # -- sizes ----------------------------------------------------------------------
@@ -165,7 +130,9 @@ def parse_resizing(request: pb.ResizeFloatRequest, currency: str) -> Transaction
     check_field("previous_minor", 0 <= request.previous_minor <= PAYMENT_MAX, "must be an amount")
     check_field("float_minor", 0 < request.float_minor <= PAYMENT_MAX, "must be an amount greater than 0")
     check_field("float_minor", request.float_minor != request.previous_minor, "must differ from the present size")
-    kind, row = _to_row(request.account, request.float_minor - request.previous_minor, request.reason)
+    account, change_minor = "@".join(parse_account(request.account)), request.float_minor - request.previous_minor
+    kind = Kind.DEPOSIT if change_minor > 0 else Kind.WITHDRAWAL
+    row = Row(account, abs(change_minor), parse_reason(request.reason), is_cash=True)
     # The ID covers the size, so that a decision under it vouches for the size that is then stored.
     payment_id = file_payment_id("", f"resize {key.hex()} to {request.float_minor}", _RESIZING_MARK)
     return replace(parse_row(kind, row, currency, request.actor), payment_id=parse_payment_id(payment_id))
@@ -173,10 +140,10 @@ def parse_resizing(request: pb.ResizeFloatRequest, currency: str) -> Transaction
 
 async def check_resizing(engine: PaymentEngine, request: pb.ResizeFloatRequest) -> pb.Drawer:
     """Return the drawer of a change that has moved no money yet. Raises `RpcError` if the change is refused."""
-    drawer = await _find_drawer(engine, request.account)
+    drawer = await find_drawer(engine, request.account)
     if not drawer.is_resizable:
         raise FailedPrecondition(f"{drawer.account} is not the cashier's first account, so its size is fixed")
     if drawer.float_minor != request.previous_minor:
         size = format_money(drawer.float_minor, drawer.currency)
-        raise FailedPrecondition(f"the float of {drawer.account} is now {size}: {_START_AGAIN}")
+        raise FailedPrecondition(f"the float of {drawer.account} is now {size}: {START_AGAIN}")
     return drawer

@@ -1,13 +1,14 @@
 """The service that shows the cashiers' drawers, and with which the office records their cash."""
 
 import asyncio
+from contextlib import nullcontext
 from functools import partial
 
 from msgspec.structs import replace
 
 from interbank.v1 import cash_pb2 as pb
 from interbank.v1 import cash_pb2_grpc
-from nodes.core.models import BY_OPERATOR, Transaction
+from nodes.core.models import BY_OPERATOR, Decision, Transaction
 from nodes.core.roles import Role
 from nodes.core.users.registry import Fingerprint
 from nodes.gateway.access import Access
@@ -15,7 +16,7 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import parse_name
 from nodes.gateway.services.bulk_funding.funder import Funder
-from nodes.gateway.services.cash import actions, drawers
+from nodes.gateway.services.cash import actions, drawers, hand_ins
 from nodes.gateway.services.payments.codec import payment_to_proto
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
 from nodes.gateway.services.proposals.action import after_first_commit, runs
@@ -31,6 +32,7 @@ class CashService(cash_pb2_grpc.CashServiceServicer):
         self._submitter = submitter
         self._funder = Funder(engine, submitter, access.currency)
         self._resizing_lock = asyncio.Lock()
+        self._hand_in_lock = asyncio.Lock()
 
     async def ListDrawers(self, request: pb.ListDrawersRequest, context: Context) -> pb.ListDrawersResponse:
         """Return the drawers that the caller may see."""
@@ -40,13 +42,25 @@ class CashService(cash_pb2_grpc.CashServiceServicer):
 
     @runs(actions.HAND_IN_CASH)
     async def HandInCash(self, request: pb.HandInCashRequest, context: Context) -> pb.HandInCashResponse:
-        """Restore a float by the amount that the office has counted."""
-        kind, row = drawers.parse_hand_in(request)
-        if not await drawers.is_handed_in(self._engine, request):
-            await drawers.check_hand_in(self._engine, request)
-        [decision] = await self._funder.order(kind, [row], actor_of(current_caller(), request.actor))
-        drawers.require_same_hand_in(decision, request)
-        return pb.HandInCashResponse(payment=payment_to_proto(decision, BY_OPERATOR))
+        """Restore a float by the amount that the office has counted, and then write off any difference."""
+        actor, response = actor_of(current_caller(), request.actor), pb.HandInCashResponse()
+        async with self._hand_in_lock:  # The next hand-in must not write off the same difference.
+            hand_in = await hand_ins.load_hand_in(self._engine, request)
+            if not hand_in.is_complete:
+                await hand_ins.check_hand_in(self._engine, request, hand_in)
+            if request.amount_minor:
+                cash = await self._order(hand_in, hand_in.cash, actor)
+                response.payment.CopyFrom(payment_to_proto(cash, BY_OPERATOR))
+            if request.write_off_minor and not hand_in.cash.is_left:
+                with after_first_commit() if request.amount_minor else nullcontext():
+                    write_off = await self._order(hand_in, hand_in.write_off, actor)
+                response.write_off.CopyFrom(payment_to_proto(write_off, BY_OPERATOR))
+        return response
+
+    async def _order(self, hand_in: hand_ins.HandIn, part: hand_ins.Part, actor: str) -> Decision:
+        decision = await self._funder.order_in_series(part.kind, part.row, part.series, actor)
+        hand_ins.require_same_amounts(hand_in)
+        return decision
 
     @runs(actions.RESIZE_FLOAT)
     async def ResizeFloat(self, request: pb.ResizeFloatRequest, context: Context) -> pb.ResizeFloatResponse:

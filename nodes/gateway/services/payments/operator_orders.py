@@ -66,7 +66,7 @@ def name_account(account: str) -> str:
 
 
 def judge_order(
-    response: account_pb2.ChangeAccountResponse | cash_pb2.HandInCashResponse | cash_pb2.ResizeFloatResponse,
+    response: account_pb2.ChangeAccountResponse | cash_pb2.ResizeFloatResponse,
 ) -> Outcome:
     """Return how a proposal ends whose response contains its transaction."""
     if response.payment.outcome == OUTCOME_COMMITTED:

@@ -1,6 +1,7 @@
 """A drawer is the float's size minus the balance, and each hand-in restores the float once."""
 
 import asyncio
+from contextlib import nullcontext
 from uuid import uuid4
 
 import pytest
@@ -8,10 +9,12 @@ import pytest
 from interbank.v1 import payment_pb2
 from interbank.v1 import proposal_pb2 as pb
 from nodes.common.tasks import cancel_all
+from nodes.core.closed_loop.write_offs import is_write_off
 from nodes.core.history.step_back import take_user_back
 from nodes.core.models import Kind, Transaction
 from nodes.core.roles import Role
 from nodes.core.users.registry import NO_LIMITS, Merchant, User
+from nodes.gateway.services.cash.drawers import signed_minor
 from nodes.gateway.services.cash.floats import load_float_minor
 from nodes.gateway.services.cash.service import CashService
 from nodes.rpc.context import set_caller
@@ -64,6 +67,17 @@ class Office:
     async def count(self, amount_minor):
         [drawer] = await self.drawers()
         return WHY | {"amount_minor": amount_minor, "previous_id": drawer.last_hand_in.transaction_id}
+
+    async def count_and_write_off(self, amount_minor):
+        [drawer] = await self.drawers()
+        return await self.count(amount_minor) | {"write_off_minor": drawer.cash_minor - amount_minor}
+
+    async def hand_in(self, count):
+        return await self.desk.call(OPERATOR, "HandInCash", **count)
+
+    async def write_offs(self):
+        committed = [it for it in await self.desk.transactions() if is_write_off(it.payment_id)]
+        return [signed_minor(transaction) for transaction in committed]
 
     async def accept(self, proposal):
         return (await self.desk.call(self.desk.olga, "AcceptProposal", id=proposal.id)).proposal.state
@@ -169,6 +183,111 @@ async def test_simultaneous_and_repeated_hand_ins_deposit_once(shift):
     repeated = await shift.desk.call(shift.desk.dave, "HandInCash", **counts[0])
     assert same == [repeated, repeated]
     assert await shift.figures() == (500, 7, 50)
+
+
+async def test_the_payment_ids_of_a_hand_in_never_change(shift):
+    done = await shift.hand_in(await shift.count_and_write_off(45))
+    assert (done.payment.payment_id, done.write_off.payment_id) == (
+        "64d1de50-cf57-8b48-b5bf-89141d1d0000",
+        "64d1de50-cf57-8b48-b5bf-89140d1f0000",
+    )
+
+
+@pytest.mark.parametrize("needs_approval", [False, True])
+@pytest.mark.parametrize(("top_up_minor", "counted_minor"), [(0, 45), (0, 58), (0, 0), (-80, -25), (-80, 0)])
+async def test_a_write_off_empties_the_drawer_once(shift, needs_approval, top_up_minor, counted_minor):
+    if top_up_minor:
+        await shift.top_up(top_up_minor)
+    count = await shift.count_and_write_off(counted_minor)
+    if needs_approval:
+        assert await shift.accept(await shift.desk.propose("HandInCash", **count)) == DONE
+    else:
+        await shift.hand_in(count)
+    assert await shift.figures() == (500, 0, counted_minor)
+    await shift.top_up(7)
+    assert await shift.desk.call(shift.desk.dave, "HandInCash", **count) == await shift.hand_in(count)
+    [drawer] = await shift.drawers()
+    assert (drawer.cash_minor, drawer.last_hand_in.write_off_minor) == (7, 50 + top_up_minor - counted_minor)
+    await shift.hand_in(await shift.count_and_write_off(0))
+    assert await shift.write_offs() == [count["write_off_minor"], 7]
+
+
+async def test_a_write_off_is_refused_unless_it_is_the_present_difference(shift):
+    count = await shift.count_and_write_off(45)
+    await shift.top_up(1)
+    with pytest.raises(FailedPrecondition):
+        await shift.hand_in(count)
+    with pytest.raises(InvalidArgument):
+        await shift.hand_in(await shift.count(0))
+    assert await shift.figures() == (500, 51, 0)
+
+
+@pytest.mark.parametrize(("top_up_minor", "state", "figures"), [(9, DONE, (9, 45)), (-5, REFUSED, (45, 0))])
+async def test_a_waiting_write_off_survives_top_ups_but_not_money_that_returns(
+    shift, top_up_minor, state, figures
+):
+    proposal = await shift.desk.propose("HandInCash", **await shift.count_and_write_off(45))
+    await shift.top_up(top_up_minor)
+    assert (await shift.accept(proposal), await shift.figures()) == (state, (500, *figures))
+
+
+async def test_correcting_the_float_cancels_a_waiting_write_off(shift):
+    proposal = await shift.desk.propose("HandInCash", **await shift.count_and_write_off(60))
+    await shift.desk.gateway.change("carla", merchant=CASHIER | {"float_minor": 510})
+    assert (await shift.accept(proposal), await shift.write_offs()) == (CANCELLED, [])
+
+
+@pytest.fixture
+def interrupted(shift, monkeypatch):
+    """Stop the first attempt at a write-off before it reaches the bank."""
+    submitter = shift.desk.gateway.submitter
+    order = submitter.order
+
+    async def fail_once(transaction):
+        if is_write_off(transaction.payment_id):
+            monkeypatch.setattr(submitter, "order", order)
+            raise Unavailable("the gateway has stopped")
+        return await order(transaction)
+
+    monkeypatch.setattr(submitter, "order", fail_once)
+    return shift
+
+
+async def test_finishing_an_interrupted_proposal_makes_only_the_write_off(interrupted):
+    proposal = await interrupted.desk.propose("HandInCash", **await interrupted.count_and_write_off(45))
+    assert await interrupted.accept(proposal) == pb.PROPOSAL_STATE_UNCONFIRMED
+    assert await interrupted.figures() == (500, 5, 45)
+    await interrupted.top_up(20)
+    assert (await interrupted.accept(proposal), await interrupted.figures()) == (DONE, (500, 20, 45))
+
+
+@pytest.mark.parametrize("is_overtaken", [False, True])
+async def test_a_repeat_finishes_a_write_off_unless_another_hand_in_has_followed(interrupted, is_overtaken):
+    with pytest.raises(Unavailable):
+        await interrupted.hand_in(count := await interrupted.count_and_write_off(45))
+    if is_overtaken:
+        await interrupted.hand_in(await interrupted.count_and_write_off(0))
+    await interrupted.top_up(20)
+    with pytest.raises(FailedPrecondition) if is_overtaken else nullcontext():
+        await interrupted.hand_in(count)
+    assert (await interrupted.write_offs(), (await interrupted.figures())[1]) == ([5], 20)
+
+
+async def test_a_declined_write_off_leaves_the_difference_until_it_is_repeated(shift):
+    participant, count = shift.bank.state.participant, await shift.count_and_write_off(45)
+    participant.ceiling_minor = sum(it.posted for it in participant.ledger.accounts.values() if it.posted > 0) + 45
+    done = await shift.hand_in(count)
+    assert (bool(done.write_off.reason), await shift.figures()) == (True, (500, 5, 45))
+    participant.ceiling_minor = None
+    assert await shift.accept(await shift.desk.propose("HandInCash", **count)) == DONE
+    assert await shift.figures() == (500, 0, 45)
+
+
+async def test_of_simultaneous_counts_only_one_is_recorded(shift):
+    counts = [await shift.count_and_write_off(minor) for minor in (0, 45, 50)]
+    _, *others = await asyncio.gather(*map(shift.hand_in, counts), return_exceptions=True)
+    assert [type(other) for other in others] == [FailedPrecondition] * 2
+    assert (await shift.figures(), await shift.write_offs()) == ((500, 0, 0), [50])
 
 
 async def test_resizing_keeps_the_drawer_and_a_waiting_hand_in_and_a_repeat_changes_nothing(shift):
