@@ -50,6 +50,7 @@ DISPOSITIONS: dict[int, str] = {
     pb.TRANSFER_DISPOSITION_OWN_MONEY: "Our own money, or interest",
     pb.TRANSFER_DISPOSITION_SENT_BACK: "Sent back to its payer",
     pb.TRANSFER_DISPOSITION_DEPOSITED_BY_HAND: "Deposited by hand",
+    pb.TRANSFER_DISPOSITION_SETTLEMENT: "Settlement from another bank",
 }
 """What a dismissed credit was."""
 _NEVER_CREDITED = State.REVERSAL, State.FOREIGN_CURRENCY, State.PAYOUT_RETURNED, *PAYOUT_FAULTS

@@ -37,6 +37,12 @@ LINES: dict[str, Wording] = {
     "payouts": Wording(
         "owed", "Payouts not yet sent", "Withdrawn from a wallet, and still on the bank account, or back on it."
     ),
+    "bank_debts": Wording(
+        "owed",
+        "Debts to other banks",
+        "Less what they owe you. Mark each transfer that settles them on your statement, or it counts twice.",
+        "banks",
+    ),
     "real_account": Wording("held", "Bank account", "Compare it with your bank's own statement.", "account"),
     "cash_in_drawers": Wording("held", "Cash in the drawers", "Taken by cashiers, and not yet handed in."),
     "cash_in_office": Wording("held", "Cash in the office", "Handed in, and not yet paid into the bank."),
@@ -81,7 +87,10 @@ LINES: dict[str, Wording] = {
         "account",
     ),
     "other_banks": Wording(
-        "explained", "Payments with other banks", "Paid to the cluster's other banks, less received.", "banks"
+        "explained",
+        "Settlements with other banks",
+        "Each cancels out against its transfer, once you have marked that on the bank account.",
+        "banks",
     ),
 }
 """Every `ReconciliationLine`, by the name that URLs, commands and files use for it."""
@@ -107,7 +116,7 @@ ITEM_KINDS = {
     "deposit": "Deposit",
     "hand_in": "Cash handed in, or float filled",
     "withdrawal": "Withdrawal",
-    "other_bank": "Payments with another bank",
+    "other_bank": "Debt or claim recorded as settled",
     "open_payout": "Payout not yet sent",
     "returned_payout": "Payout that came back",
     "payout_in_wallet": "Payout that was sent, but is still in the wallet",
@@ -116,6 +125,9 @@ ITEM_KINDS = {
     "payout_written_off": "Payout that its wallet no longer covered",
     "cash_short": "Cash missing from the drawer",
     "cash_over": "Cash over in the drawer",
+    "unsettled_debt": "Debt or claim not yet settled",
+    "settlement_in_transit": "Settlements in transit: recorded or transferred, but not yet both",
+    "settlement_entry": "Settlement on the bank account",
 }
 """The label of every `ReconciliationItemKind`."""
 

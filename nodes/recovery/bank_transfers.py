@@ -2,7 +2,7 @@
 
 A transfer's record has no time, and no hash chain covers it. After a step back, only three things therefore show
 that a transfer was recorded in time: a backup from before the chosen moment, a decision on its deposit, and the
-time of its dismissal. All other records are dropped, because a thief may have forged them. Another upload
+time of its dismissal or mark. All other records are dropped, because a thief may have forged them. Another upload
 brings the real transfers back, and credits none twice, because a transfer's ID is the key of its deposit.
 
 A later dismissal is undone, because a thief may have made it. It may also be honest, and no step back returns
@@ -43,10 +43,13 @@ async def take_bank_transfers_back(
         for now in change.rows:
             then, outcome = await store.tables.bank_transfers.load(now.id), outcomes.get(now.row_id)
             answers, is_paired = _answers_until(now, at_us), (now.credit_id or now.id) in paired_ids
-            is_timely = bool(outcome or answers or is_paired)
+            marks = [mark for mark in now.marks if mark.at_us <= at_us]
+            is_timely = bool(outcome or answers or marks or is_paired)
             row = None
             if then or is_timely or _may_be_repaid(now):
                 row = _take_back(then, now, outcome, answers, is_paired=is_paired)
+            if row and marks and not row.is_dismissed:
+                row = _keep_marks(row, marks)
             if row and row != then:
                 kept.append(row)
             if now.is_dismissed and not (row and row.is_dismissed):
@@ -63,6 +66,12 @@ async def take_bank_transfers_back(
             await store.commit(save_bank_transfers((), [start]))
     await reopen_bank_transfers(store)
     return undismissed, min(dropped_dates, default="")
+
+
+def _keep_marks(debit: BankTransfer, marks: Sequence[Answer]) -> BankTransfer:
+    """Return a debit with the marks that staff gave it in time. It stays open only if it needs attention."""
+    marked = debit.with_marks(marks)
+    return marked if debit.is_reversal or debit.payout_state else marked.close()
 
 
 def _answers_until(transfer: BankTransfer, at_us: int) -> list[Answer]:

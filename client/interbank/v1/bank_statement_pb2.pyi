@@ -82,9 +82,15 @@ class _TransferDispositionEnumTypeWrapper(google.protobuf.internal.enum_type_wra
     """The money has been sent back to its payer, or will be."""
     TRANSFER_DISPOSITION_DEPOSITED_BY_HAND: _TransferDisposition.ValueType  # 4
     """Staff have already credited the money with an ordinary deposit."""
+    TRANSFER_DISPOSITION_SETTLEMENT: _TransferDisposition.ValueType  # 5
+    """The credit or the debit settles debts between the cluster's banks. No reversal, no reversed credit, no entry in a
+    foreign currency and no entry that concerns a payout can be one.
+    """
+    TRANSFER_DISPOSITION_OTHER_DEBIT: _TransferDisposition.ValueType  # 6
+    """The debit is not a settlement after all."""
 
 class TransferDisposition(_TransferDisposition, metaclass=_TransferDispositionEnumTypeWrapper):
-    """Why a credit on the real account is not deposited."""
+    """Why a credit on the real account is not deposited, or what a debit was."""
 
 TRANSFER_DISPOSITION_UNSPECIFIED: TransferDisposition.ValueType  # 0
 TRANSFER_DISPOSITION_CASH_PAID_IN: TransferDisposition.ValueType  # 1
@@ -95,6 +101,12 @@ TRANSFER_DISPOSITION_SENT_BACK: TransferDisposition.ValueType  # 3
 """The money has been sent back to its payer, or will be."""
 TRANSFER_DISPOSITION_DEPOSITED_BY_HAND: TransferDisposition.ValueType  # 4
 """Staff have already credited the money with an ordinary deposit."""
+TRANSFER_DISPOSITION_SETTLEMENT: TransferDisposition.ValueType  # 5
+"""The credit or the debit settles debts between the cluster's banks. No reversal, no reversed credit, no entry in a
+foreign currency and no entry that concerns a payout can be one.
+"""
+TRANSFER_DISPOSITION_OTHER_DEBIT: TransferDisposition.ValueType  # 6
+"""The debit is not a settlement after all."""
 Global___TransferDisposition: typing_extensions.TypeAlias = TransferDisposition
 
 class _BankTransferState:
@@ -548,6 +560,7 @@ class BankTransfer(google.protobuf.message.Message):
     CAN_CREDIT_WITH_OTHERS_FIELD_NUMBER: builtins.int
     CAN_DISMISS_WITH_OTHERS_FIELD_NUMBER: builtins.int
     NEEDS_DISPOSITION_FIELD_NUMBER: builtins.int
+    CAN_BE_SETTLEMENT_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The identity of the transfer. It is empty for an entry that is never recorded."""
     state: Global___BankTransferState.ValueType
@@ -565,7 +578,9 @@ class BankTransfer(google.protobuf.message.Message):
     is_recorded: builtins.bool
     """True if an imported statement has already contained the transfer."""
     disposition: Global___TransferDisposition.ValueType
-    """For `BANK_TRANSFER_STATE_DISMISSED`, why the credit is not deposited, if staff have said so."""
+    """For `BANK_TRANSFER_STATE_DISMISSED`, why the credit is not deposited, if staff have said so. For
+    `BANK_TRANSFER_STATE_DEBIT`, whether they have marked it as a settlement.
+    """
     payout_reference: builtins.str
     """The ID of the payout or of the payout run that the entry concerns, if there is one."""
     is_open: builtins.bool
@@ -578,6 +593,8 @@ class BankTransfer(google.protobuf.message.Message):
     """True if `ResolveTransfers` can dismiss the entry."""
     needs_disposition: builtins.bool
     """True if `ResolveTransfers` needs a `disposition` to dismiss the entry."""
+    can_be_settlement: builtins.bool
+    """True if `ResolveTransfer` can mark the entry as a settlement."""
     @property
     def entry(self) -> Global___BankStatementEntry:
         """The entry. Its `account` is the account that has been credited, that the bank has declined, or that is to be
@@ -609,9 +626,10 @@ class BankTransfer(google.protobuf.message.Message):
         can_credit_with_others: builtins.bool = ...,
         can_dismiss_with_others: builtins.bool = ...,
         needs_disposition: builtins.bool = ...,
+        can_be_settlement: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["dismissed_at", b"dismissed_at", "entry", b"entry"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "can_credit_with_others", b"can_credit_with_others", "can_dismiss_with_others", b"can_dismiss_with_others", "credit_id", b"credit_id", "dismissed_at", b"dismissed_at", "disposition", b"disposition", "entry", b"entry", "id", b"id", "is_open", b"is_open", "is_recorded", b"is_recorded", "name", b"name", "needs_disposition", b"needs_disposition", "payout_reference", b"payout_reference", "reason", b"reason", "state", b"state", "transaction_id", b"transaction_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "can_be_settlement", b"can_be_settlement", "can_credit_with_others", b"can_credit_with_others", "can_dismiss_with_others", b"can_dismiss_with_others", "credit_id", b"credit_id", "dismissed_at", b"dismissed_at", "disposition", b"disposition", "entry", b"entry", "id", b"id", "is_open", b"is_open", "is_recorded", b"is_recorded", "name", b"name", "needs_disposition", b"needs_disposition", "payout_reference", b"payout_reference", "reason", b"reason", "state", b"state", "transaction_id", b"transaction_id"]) -> None: ...
 
 Global___BankTransfer: typing_extensions.TypeAlias = BankTransfer
 
@@ -858,7 +876,9 @@ class ResolveTransferRequest(google.protobuf.message.Message):
     proposed before the reversal arrived is therefore refused.
     """
     disposition: Global___TransferDisposition.ValueType
-    """For the dismissal of a credit, why it is not deposited. It replaces the disposition of a dismissed credit."""
+    """For the dismissal of a credit, why it is not deposited. It replaces the disposition of a dismissed credit.
+    A debit can only be marked as a settlement or as another debit, and keeps its state.
+    """
     def _unary_response(self) -> ResolveTransferResponse: ...
     def __init__(
         self,

@@ -108,7 +108,7 @@ class BankStatementServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ResolveTransfer(self, request, context):
-        """Credits an unmatched transfer to an account, or dismisses it.
+        """Credits an unmatched transfer to an account, or dismisses it, or says whether a debit is a settlement.
 
         Errors:
 

@@ -185,7 +185,7 @@ class BankStatementServiceStub(typing.Generic[_BankStatementServicePreviewStatem
     """Returns a page of the recorded transfers that are neither credited nor dismissed, oldest first."""
 
     ResolveTransfer: _BankStatementServiceResolveTransferType
-    """Credits an unmatched transfer to an account, or dismisses it.
+    """Credits an unmatched transfer to an account, or dismisses it, or says whether a debit is a settlement.
 
     Errors:
 
@@ -284,7 +284,7 @@ class BankStatementServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.bank_statement_pb2.ResolveTransferRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.bank_statement_pb2.ResolveTransferResponse, collections.abc.Awaitable[interbank.v1.bank_statement_pb2.ResolveTransferResponse]]:
-        """Credits an unmatched transfer to an account, or dismisses it.
+        """Credits an unmatched transfer to an account, or dismisses it, or says whether a debit is a settlement.
 
         Errors:
 

@@ -47,7 +47,7 @@ class _ReconciliationLineEnumTypeWrapper(google.protobuf.internal.enum_type_wrap
     RECONCILIATION_LINE_OTHER_CREDITS: _ReconciliationLine.ValueType  # 8
     """The credits that are owed to nobody, such as the operator's own money, and those that were sent back or reversed."""
     RECONCILIATION_LINE_OTHER_DEBITS: _ReconciliationLine.ValueType  # 9
-    """The debits of the real account, such as fees and recalls, other than those that mark payouts as sent."""
+    """The debits of the real account, such as fees and recalls, other than those of payouts and of settlements."""
     RECONCILIATION_LINE_CORRECTIONS: _ReconciliationLine.ValueType  # 10
     """The corrections with which statements were imported, unless a later statement has filled the gap."""
     RECONCILIATION_LINE_OTHER_DEPOSITS: _ReconciliationLine.ValueType  # 11
@@ -57,14 +57,16 @@ class _ReconciliationLineEnumTypeWrapper(google.protobuf.internal.enum_type_wrap
     RECONCILIATION_LINE_CREDITED_WITHOUT_ENTRY: _ReconciliationLine.ValueType  # 13
     """The deposits of bank transfers that are not part of the real account's balance, or were booked later."""
     RECONCILIATION_LINE_OTHER_BANKS: _ReconciliationLine.ValueType  # 14
-    """The payments to the cluster's other banks, less the payments from them."""
+    """The settled debts to other banks, less the settled claims, as far as no marked transfer offsets them."""
     RECONCILIATION_LINE_PAYOUTS: _ReconciliationLine.ValueType  # 15
     """The payouts that have left a wallet but not the real account, or that have come back."""
+    RECONCILIATION_LINE_BANK_DEBTS: _ReconciliationLine.ValueType  # 16
+    """The debts to the cluster's other banks that are not paid yet, less the claims on them."""
     RECONCILIATION_LINE_CASH_DIFFERENCES: _ReconciliationLine.ValueType  # 17
     """The differences in the drawers that hand-ins have written off. Missing cash is negative."""
 
 class ReconciliationLine(_ReconciliationLine, metaclass=_ReconciliationLineEnumTypeWrapper):
-    """A line of a reconciliation. The lines 1 to 3 and 15 are owed, 4 to 6 are held, and the rest explain the surplus."""
+    """A line of a reconciliation. The lines 1 to 3, 15 and 16 are owed, 4 to 6 are held, and the rest explain the surplus."""
 
 RECONCILIATION_LINE_UNSPECIFIED: ReconciliationLine.ValueType  # 0
 RECONCILIATION_LINE_MEMBERS: ReconciliationLine.ValueType  # 1
@@ -88,7 +90,7 @@ RECONCILIATION_LINE_STARTING_SURPLUS: ReconciliationLine.ValueType  # 7
 RECONCILIATION_LINE_OTHER_CREDITS: ReconciliationLine.ValueType  # 8
 """The credits that are owed to nobody, such as the operator's own money, and those that were sent back or reversed."""
 RECONCILIATION_LINE_OTHER_DEBITS: ReconciliationLine.ValueType  # 9
-"""The debits of the real account, such as fees and recalls, other than those that mark payouts as sent."""
+"""The debits of the real account, such as fees and recalls, other than those of payouts and of settlements."""
 RECONCILIATION_LINE_CORRECTIONS: ReconciliationLine.ValueType  # 10
 """The corrections with which statements were imported, unless a later statement has filled the gap."""
 RECONCILIATION_LINE_OTHER_DEPOSITS: ReconciliationLine.ValueType  # 11
@@ -98,9 +100,11 @@ RECONCILIATION_LINE_OTHER_WITHDRAWALS: ReconciliationLine.ValueType  # 12
 RECONCILIATION_LINE_CREDITED_WITHOUT_ENTRY: ReconciliationLine.ValueType  # 13
 """The deposits of bank transfers that are not part of the real account's balance, or were booked later."""
 RECONCILIATION_LINE_OTHER_BANKS: ReconciliationLine.ValueType  # 14
-"""The payments to the cluster's other banks, less the payments from them."""
+"""The settled debts to other banks, less the settled claims, as far as no marked transfer offsets them."""
 RECONCILIATION_LINE_PAYOUTS: ReconciliationLine.ValueType  # 15
 """The payouts that have left a wallet but not the real account, or that have come back."""
+RECONCILIATION_LINE_BANK_DEBTS: ReconciliationLine.ValueType  # 16
+"""The debts to the cluster's other banks that are not paid yet, less the claims on them."""
 RECONCILIATION_LINE_CASH_DIFFERENCES: ReconciliationLine.ValueType  # 17
 """The differences in the drawers that hand-ins have written off. Missing cash is negative."""
 Global___ReconciliationLine: typing_extensions.TypeAlias = ReconciliationLine
@@ -151,7 +155,7 @@ class _ReconciliationItemKindEnumTypeWrapper(google.protobuf.internal.enum_type_
     RECONCILIATION_ITEM_KIND_WITHDRAWAL: _ReconciliationItemKind.ValueType  # 19
     """A withdrawal from `account`."""
     RECONCILIATION_ITEM_KIND_OTHER_BANK: _ReconciliationItemKind.ValueType  # 20
-    """The payments to the bank `name`, less the payments from that bank."""
+    """A settled debt to the bank `name`. It is negative for a claim on that bank."""
     RECONCILIATION_ITEM_KIND_OPEN_PAYOUT: _ReconciliationItemKind.ValueType  # 21
     """A payout from `account` that has not left the real account."""
     RECONCILIATION_ITEM_KIND_RETURNED_PAYOUT: _ReconciliationItemKind.ValueType  # 22
@@ -168,6 +172,12 @@ class _ReconciliationItemKindEnumTypeWrapper(google.protobuf.internal.enum_type_
     """Cash that was missing from the drawer of the cashier `account`, and has been written off."""
     RECONCILIATION_ITEM_KIND_CASH_OVER: _ReconciliationItemKind.ValueType  # 28
     """Cash that the drawer of the cashier `account` contained beyond its records."""
+    RECONCILIATION_ITEM_KIND_UNSETTLED_DEBT: _ReconciliationItemKind.ValueType  # 29
+    """An unsettled debt to the bank `name`, from the window that `note` names. It is negative for a claim on that bank."""
+    RECONCILIATION_ITEM_KIND_SETTLEMENT_IN_TRANSIT: _ReconciliationItemKind.ValueType  # 30
+    """The settlements whose transfers are not marked yet, less the marked transfers whose settlements are not recorded."""
+    RECONCILIATION_ITEM_KIND_SETTLEMENT_ENTRY: _ReconciliationItemKind.ValueType  # 31
+    """An entry that staff have marked as the transfer of a settlement."""
 
 class ReconciliationItemKind(_ReconciliationItemKind, metaclass=_ReconciliationItemKindEnumTypeWrapper):
     """What an item of a reconciliation is."""
@@ -212,7 +222,7 @@ RECONCILIATION_ITEM_KIND_HAND_IN: ReconciliationItemKind.ValueType  # 18
 RECONCILIATION_ITEM_KIND_WITHDRAWAL: ReconciliationItemKind.ValueType  # 19
 """A withdrawal from `account`."""
 RECONCILIATION_ITEM_KIND_OTHER_BANK: ReconciliationItemKind.ValueType  # 20
-"""The payments to the bank `name`, less the payments from that bank."""
+"""A settled debt to the bank `name`. It is negative for a claim on that bank."""
 RECONCILIATION_ITEM_KIND_OPEN_PAYOUT: ReconciliationItemKind.ValueType  # 21
 """A payout from `account` that has not left the real account."""
 RECONCILIATION_ITEM_KIND_RETURNED_PAYOUT: ReconciliationItemKind.ValueType  # 22
@@ -229,6 +239,12 @@ RECONCILIATION_ITEM_KIND_CASH_SHORT: ReconciliationItemKind.ValueType  # 27
 """Cash that was missing from the drawer of the cashier `account`, and has been written off."""
 RECONCILIATION_ITEM_KIND_CASH_OVER: ReconciliationItemKind.ValueType  # 28
 """Cash that the drawer of the cashier `account` contained beyond its records."""
+RECONCILIATION_ITEM_KIND_UNSETTLED_DEBT: ReconciliationItemKind.ValueType  # 29
+"""An unsettled debt to the bank `name`, from the window that `note` names. It is negative for a claim on that bank."""
+RECONCILIATION_ITEM_KIND_SETTLEMENT_IN_TRANSIT: ReconciliationItemKind.ValueType  # 30
+"""The settlements whose transfers are not marked yet, less the marked transfers whose settlements are not recorded."""
+RECONCILIATION_ITEM_KIND_SETTLEMENT_ENTRY: ReconciliationItemKind.ValueType  # 31
+"""An entry that staff have marked as the transfer of a settlement."""
 Global___ReconciliationItemKind: typing_extensions.TypeAlias = ReconciliationItemKind
 
 @typing.final
@@ -419,11 +435,11 @@ class ReconciliationItem(google.protobuf.message.Message):
     note: builtins.str
     """The reason for a deposit, a withdrawal or a correction, or the text of an entry, if that text is still stored."""
     transaction_id: builtins.str
-    """The ID of the deposit or the withdrawal, if there is one."""
+    """The ID of the deposit, the withdrawal or the settlement, if there is one."""
     transfer_id: builtins.str
     """The ID of the entry of the real account, if there is one (see `BankTransfer`)."""
     actor: builtins.str
-    """The person who ordered a deposit, a withdrawal or a correction."""
+    """The person who ordered a deposit, a withdrawal, a settlement or a correction."""
     bank_reference: builtins.str
     """The real bank's own reference for an entry, if it has one."""
     since_date: builtins.str

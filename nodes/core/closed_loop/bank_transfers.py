@@ -58,13 +58,18 @@ PAYOUT_FAULTS = State.PAYOUT_DIVERTED, State.PAYOUT_PAID_TWICE, State.PAYOUT_MIS
 
 
 class Disposition(IntEnum):
-    """Why a credit was dismissed. The values match interbank.v1.TransferDisposition."""
+    """Why a credit was dismissed, or what a debit was. The values match interbank.v1.TransferDisposition."""
 
     UNSPECIFIED = 0
     CASH_PAID_IN = 1
     OWN_MONEY = 2
     SENT_BACK = 3
     DEPOSITED_BY_HAND = 4
+    SETTLEMENT = 5
+    OTHER_DEBIT = 6
+
+
+DEBIT_MARKS = Disposition.SETTLEMENT, Disposition.OTHER_DEBIT
 
 
 class Answer(NamedTuple):
@@ -156,12 +161,27 @@ class BankTransfer(Record, frozen=True):
     is_listed: bool = False
     """True once a credit has been left to staff. They may have sent its money back, so no import credits it."""
     dismissals: str = ""
-    """The text form of `answers`. It is empty for the dismissals of release 3.2 and earlier."""
+    """The text form of `answers`, or of `marks`. It is empty for the dismissals of release 3.2 and earlier."""
 
     @property
     def answers(self) -> list[Answer]:
         """The dismissal, and then each correction of its answer. It is empty unless their times are known."""
-        pairs = (text.split(":") for text in self.dismissals.split()) if self.is_dismissed else ()
+        return self._parse_answers() if self.is_dismissed else []
+
+    @property
+    def marks(self) -> list[Answer]:
+        """Each time that staff have said whether a debit is a settlement."""
+        return [it for it in self._parse_answers() if it.disposition in DEBIT_MARKS and not self.is_credit]
+
+    def with_marks(self, marks: Sequence[Answer]) -> "BankTransfer":
+        """Return a debit that is not dismissed, as it is after these marks.
+
+        A mark changes no state, so the debit is still found to be a recall or a payout if it is one.
+        """
+        return replace(self.with_answers(marks), is_dismissed=False)
+
+    def _parse_answers(self) -> list[Answer]:
+        pairs = (text.split(":") for text in self.dismissals.split())
         return [Answer(int(at_us), Disposition(int(disposition))) for at_us, disposition in pairs]
 
     def with_answers(self, answers: Sequence[Answer]) -> "BankTransfer":

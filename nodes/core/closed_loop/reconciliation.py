@@ -8,33 +8,37 @@ release 3.1 recorded before the first statement, so its money is part of the ope
     Owed        MEMBERS, STALLS         their balances. A cashier's balance is owed to nobody.
                 WAITING_CREDITS         booked or earlier credits that are not credited, dismissed or reversed
                 PAYOUTS                 payouts - their debits + their returns - those put back or paid by hand
+                BANK_DEBTS              unsettled debts to other banks - unsettled claims + what is in transit
     Held        REAL_ACCOUNT            the opening balance + booked entries + corrections
                 CASH_IN_DRAWERS         the floats' sizes - the cashiers' balances
                 CASH_IN_OFFICE          cash deposits - cash withdrawals - the floats' sizes - cash paid in
     Explained   STARTING_SURPLUS        the opening balance - what was owed, or counted as cash, before it
-                OTHER_CREDITS           booked credits that are dismissed or reversed, other than cash paid in
-                OTHER_DEBITS            - booked debits that send no payout, and the fees kept from returns
+                OTHER_CREDITS           booked credits that are dismissed or reversed, but no cash or settlement
+                OTHER_DEBITS            - booked debits that are no payout or settlement, and the fees of returns
                 CORRECTIONS             corrections that no later statement has filled
                 OTHER_DEPOSITS          - deposits that are neither cash nor bank transfers
                 OTHER_WITHDRAWALS       withdrawals other than cash and payouts + payouts transferred by hand
                 CREDITED_WITHOUT_ENTRY  - bank transfers that are credited but not booked
                 CASH_DIFFERENCES        the write-offs of cash that was over in a drawer - those of missing cash
-                OTHER_BANKS             payments to other banks - payments from them
+                OTHER_BANKS             settled debts - settled claims + their transfers - what is in transit
 
 The surplus is held - owed. What is owed comes from the bank's own total, and the explanation from the gateway's
 records. No line is calculated from the surplus, so the explanation equals it only if those records agree.
 
 A deposit that credits a bank transfer is represented by its entry. Any other deposit or withdrawal is cash if
 staff said so, or if its account was a cashier's. An account's initial balance counts as a deposit.
+`nodes.core.closed_loop.bank_debts` defines what is in transit between banks.
 
 A closed window counts all cash under CASH_IN_OFFICE. The records know only when a hand-in was recorded, which may
 be after its cash was paid into the real account, so they cannot tell where the cash was at the close.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import date, timedelta
 from enum import IntEnum, IntFlag, auto
 from typing import NamedTuple
+
+from nodes.core.closed_loop.bank_debts import Marked
 
 PAYOUT_OPEN_US_MAX = 7 * 86_400_000_000
 """A payout that has been open for longer is overdue."""
@@ -60,10 +64,11 @@ class Line(IntEnum):
     CREDITED_WITHOUT_ENTRY = 13
     OTHER_BANKS = 14
     PAYOUTS = 15
+    BANK_DEBTS = 16
     CASH_DIFFERENCES = 17
 
 
-OWED = Line.MEMBERS, Line.STALLS, Line.WAITING_CREDITS, Line.PAYOUTS
+OWED = Line.MEMBERS, Line.STALLS, Line.WAITING_CREDITS, Line.PAYOUTS, Line.BANK_DEBTS
 HELD = Line.REAL_ACCOUNT, Line.CASH_IN_DRAWERS, Line.CASH_IN_OFFICE
 
 Signs = Mapping[Line, int]
@@ -72,7 +77,9 @@ Signs = Mapping[Line, int]
 OPENING_BALANCE: Signs = {Line.REAL_ACCOUNT: 1, Line.STARTING_SURPLUS: 1}
 CORRECTION: Signs = {Line.REAL_ACCOUNT: 1, Line.CORRECTIONS: 1}
 EARLIER_CASH: Signs = {Line.CASH_IN_OFFICE: -1, Line.STARTING_SURPLUS: -1}
-NET_PAID_TO_BANK: Signs = {Line.OTHER_BANKS: 1}
+UNSETTLED_DEBT: Signs = {Line.BANK_DEBTS: 1}
+SETTLED_DEBT: Signs = {Line.OTHER_BANKS: 1}
+IN_TRANSIT: Signs = {Line.BANK_DEBTS: 1, Line.OTHER_BANKS: -1}
 PAID_BY_HAND: Signs = {Line.PAYOUTS: -1, Line.OTHER_WITHDRAWALS: 1}
 PAID_IN_CASH: Signs = {Line.PAYOUTS: -1, Line.CASH_IN_OFFICE: -1}
 PAYOUT_LOSS: Signs = {Line.PAYOUTS: 1, Line.OTHER_DEBITS: -1}
@@ -99,6 +106,8 @@ class EntryFacts(IntFlag):
     """It is dated before the first statement."""
     OF_PAYOUT = auto()
     """It has marked a payout as sent, or has marked a sent payout as returned."""
+    SETTLEMENT = auto()
+    """Staff have marked it as a settlement, and it has not turned out to be a payout or part of a recall."""
 
 
 class FundingFacts(IntFlag):
@@ -118,8 +127,26 @@ class FundingFacts(IntFlag):
 
 def classify_entry(facts: EntryFacts) -> Signs:
     """Return the lines of an entry's amount, which is never negative."""
-    is_payout = EntryFacts.OF_PAYOUT in facts and EntryFacts.CREDITED not in facts
-    return _classify_payout_entry(facts) if is_payout else _classify_other_entry(facts)
+    if EntryFacts.CREDITED in facts:
+        return _classify_other_entry(facts)
+    if EntryFacts.OF_PAYOUT in facts:
+        return _classify_payout_entry(facts)
+    if EntryFacts.SETTLEMENT in facts:
+        sign = 1 if EntryFacts.CREDIT in facts else -1
+        return {Line.REAL_ACCOUNT: sign, Line.OTHER_BANKS: sign} if EntryFacts.BOOKED in facts else {}
+    return _classify_other_entry(facts)
+
+
+def sum_marked(sums: Iterable[tuple[EntryFacts, int]]) -> Marked:
+    """Return the transfers of settlements among the sums of a bank's entries, on any account that it has had."""
+    debits_minor = credits_minor = 0
+    for facts, sum_minor in sums:
+        if EntryFacts.SETTLEMENT in facts and facts & (EntryFacts.BOOKED | EntryFacts.FORMER):
+            if EntryFacts.CREDIT in facts:
+                credits_minor += sum_minor
+            else:
+                debits_minor += sum_minor
+    return Marked(debits_minor, credits_minor)
 
 
 def _classify_other_entry(facts: EntryFacts) -> Signs:

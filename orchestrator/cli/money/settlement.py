@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from orchestrator.admin.client import AdminClient
 
 _NUMBER = click.IntRange(1, sys.maxsize)
+_ANSWERS = "settlement", "other-debit", "own-money", "cash-paid-in", "sent-back", "deposited-by-hand"
 
 
 class _SettlementGroup(Group):
@@ -264,6 +265,49 @@ def settle(*, number: int, reference: str, actor: str, output: str, folder: Clus
     if response.replayed:
         click.echo(f"Window {number} was already settled; nothing has changed.", err=True)
     _print(response.window, output, replayed=response.replayed)
+
+
+@settlement.command()
+@click.argument("entry_id", metavar="ENTRY")
+@click.option(
+    "--as",
+    "answer",
+    type=click.Choice(_ANSWERS),
+    default="settlement",
+    show_default=True,
+    help="What the entry is. To correct a mark, choose `other-debit` for a debit, or what else a credit was.",
+)
+@click.option("--reason", required=True, help="The reason for the mark. It is recorded permanently.")
+@by_option
+@output_option
+@folder_option
+def mark(*, entry_id: str, answer: str, reason: str, actor: str, output: str, folder: ClusterFolder) -> None:
+    """Mark an entry of a bank statement as the transfer that settles debts between banks.
+
+    Mark both the debtor's debit and the creditor's credit, before or after `cluster settlement settle`. No money
+    moves, and the reconciliation no longer counts the amount twice. A marked credit can never be credited to a
+    member. A reversal, or an entry that concerns a payout, cannot be marked. It is safe to repeat the command.
+
+    ENTRY is an ID from `cluster books --bank NAME -o wide`, with `--line other_debits` for a debit, or with
+    `--line waiting_credits` for a credit.
+
+    \b
+    Examples:
+      cluster settlement mark ENTRY --reason "Window 7"
+      cluster settlement mark ENTRY --as other-debit --reason "It was the rent"
+    """
+    from interbank.deadlines import deadlines
+    from interbank.money import format_money
+    from interbank.v1.bank_statement_pb2 import ResolveTransferRequest, TransferDisposition
+
+    disposition = TransferDisposition.Value(f"TRANSFER_DISPOSITION_{answer.upper().replace('-', '_')}")
+    request = ResolveTransferRequest(id=entry_id, disposition=disposition, reason=reason, actor=actor)
+    with _connect(folder) as gateway:
+        transfer = gateway.call(request, deadlines.slow_call_s).transfer
+    entry = transfer.entry
+    subject = f"{'credit' if entry.is_credit else 'debit'} of {format_money(entry.amount_minor, entry.currency)}"
+    text = f"The {subject} that {transfer.bank} has on {entry.booking_date} is marked as: {answer}."
+    print_result(output, text, id=transfer.id, bank=transfer.bank, marked_as=answer)
 
 
 def _confirm_closing(window: "Window") -> int:

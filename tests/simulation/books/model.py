@@ -22,7 +22,7 @@ FLOATS_MINOR = {f"desk1@{BANK}": 30_000, f"desk2@{BANK}": 20_000, f"desk3@{CASH_
 
 NOW = 2**63
 """A sequence number after all others."""
-OWED = "MEMBERS", "STALLS", "WAITING_CREDITS", "PAYOUTS"
+OWED = "MEMBERS", "STALLS", "WAITING_CREDITS", "PAYOUTS", "BANK_DEBTS"
 HELD = "REAL_ACCOUNT", "CASH_IN_DRAWERS", "CASH_IN_OFFICE"
 
 
@@ -339,7 +339,7 @@ class Model:
     def _line_of(self, movement: Movement, first_day: date | None, booked: dict[str, Row]) -> str:
         """Return the line of a transaction, or an empty string if it credits a booked entry."""
         if movement.payer and movement.payee:
-            return "OTHER_BANKS"
+            return "BANK_DEBTS"
         if movement.is_opening:
             return "OTHER_DEPOSITS" if first_day and movement.day >= first_day else "STARTING_SURPLUS"
         entry_id, key = self.credits.get(movement.id, ("", None))

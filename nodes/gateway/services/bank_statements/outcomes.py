@@ -40,12 +40,14 @@ from nodes.core.closed_loop.statement_refusals import CorrectionOrder
 from nodes.core.closed_loop.statements import Plan, Recorded, plan_import
 from nodes.core.closed_loop.top_up import find_references, guess_references, reference_of
 from nodes.core.closed_loop.transfer_resolutions import (
+    find_settlement_obstacle,
     is_depositable,
     may_credit_with_others,
     may_dismiss_with_others,
     needs_disposition,
 )
 from nodes.core.models import Decision, Reason
+from nodes.core.totals import Flows
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field
@@ -541,8 +543,9 @@ def position_of(item: Item) -> tuple[str, str]:
 async def encode_items(engine: PaymentEngine, items: Sequence[Item], bank: str = "") -> list[pb.BankTransfer]:
     """Return the items as messages. ``bank`` is the bank of the entries that are never recorded."""
     names, messages = await read_owner_names(engine, {item.account for item in items}), []
+    flows = engine.coordinator.totals.flows
     for page in pages(items, _PAGE):
-        messages += [_encode_item(item, names[item.account], bank) for item in page]
+        messages += [_encode_item(item, names[item.account], bank, flows) for item in page]
         await asyncio.sleep(0)
     return messages
 
@@ -562,7 +565,7 @@ async def list_accounts(state: ReadState) -> list[pb.RealAccount]:
     ]
 
 
-def _encode_item(item: Item, name: str, bank: str) -> pb.BankTransfer:
+def _encode_item(item: Item, name: str, bank: str, flows: Flows) -> pb.BankTransfer:
     message = pb.BankTransfer(
         id=item.transfer.id if item.transfer else "",
         entry=entry_to_proto(item.entry, item.account),
@@ -579,6 +582,7 @@ def _encode_item(item: Item, name: str, bank: str) -> pb.BankTransfer:
         message.can_credit_with_others = may_credit_with_others(transfer, item.state)
         message.can_dismiss_with_others = may_dismiss_with_others(transfer, item.state)
         message.needs_disposition = needs_disposition(transfer)
+        message.can_be_settlement = not find_settlement_obstacle(transfer, item.state, flows)
         if answers := transfer.answers:
             message.dismissed_at.FromMicroseconds(answers[0].at_us)
     if item.outcome and item.state is State.CREDITED:

@@ -9,7 +9,7 @@ from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1 import proposal_pb2
 from interbank.v1.proposal_pb2 import ProposalStep
 from nodes.bank_statements.transfers import DISPOSITIONS, count_and_total
-from nodes.core.closed_loop.bank_transfers import State
+from nodes.core.closed_loop.bank_transfers import Disposition, State
 from nodes.core.closed_loop.batches import describe_largest, is_final_decline, shorten
 from nodes.core.closed_loop.payout_evidence import may_recall_top_up
 from nodes.core.closed_loop.payouts import UNSETTLED
@@ -61,6 +61,10 @@ def _name_decision(choice: Choice) -> str:
     transfer = choice.transfer
     noun = "reversal" if transfer.is_reversal else "bank transfer"
     subject = f"a {noun} of {format_money(transfer.amount_minor, transfer.currency)} from {transfer.booking_date}"
+    if choice.disposition is Disposition.SETTLEMENT:
+        return f"Mark {subject} as a settlement between banks"
+    if choice.marks_debit:
+        return f"Mark {subject} as no settlement"
     if choice.item.state is State.DISMISSED:
         return f"Change why {subject} was dismissed"
     return f"Credit {choice.account} with {subject}" if choice.account else f"Dismiss {subject}"
@@ -73,9 +77,10 @@ def _describe_entry(choice: Choice) -> list[Detail]:
         ("Booking date", transfer.booking_date),
         ("Amount", format_money(transfer.amount_minor, transfer.currency)),
         ("Bank's reference", transfer.bank_reference or "None"),
-        ("Unmatched because", explain(item)),
-        ("Reference names", transfer.account or "No account"),
     ]
+    if choice.marks_debit:
+        return details
+    details += [("Unmatched because", explain(item)), ("Reference names", transfer.account or "No account")]
     if item.recalled_account:
         details.append(("Its credit went to", item.recalled_account))
     return details
@@ -84,6 +89,10 @@ def _describe_entry(choice: Choice) -> list[Detail]:
 def _describe_effect(choice: Choice) -> list[Detail]:
     if choice.account:
         return [("Account", choice.account), ("Effect", "The account's owner can spend the money immediately.")]
+    if choice.marks_debit:
+        counts = "counts" if choice.disposition is Disposition.SETTLEMENT else "no longer counts"
+        effect = f"No money moves. The debit {counts} as a payment of the debts to other banks."
+        return [("Effect", effect), *warn("Check in your online banking whom this debit has paid.")]
     details = [("Effect", "No money moves, and the entry can never be credited. This cannot be undone.")]
     if choice.disposition:
         details.append(("This credit is", DISPOSITIONS[choice.disposition]))
@@ -175,7 +184,7 @@ async def _list_steps(request: Request, engine: PaymentEngine, proposed_after: i
     steps = []
     for choice in await read_choices(engine, request):
         item, transfer = choice.item, choice.transfer
-        action = "Deposit" if choice.account else "Dismiss"
+        action = "Deposit" if choice.account else "Mark" if choice.marks_debit else "Dismiss"
         step = start_step(
             item, action, choice.account or item.account, "" if transfer.is_foreign else transfer.currency
         )

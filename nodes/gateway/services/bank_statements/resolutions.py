@@ -13,8 +13,9 @@ from interbank.money import format_money
 from interbank.names import split_account
 from interbank.v1 import bank_statement_pb2 as pb
 from nodes.core.closed_loop import transfer_resolutions as rules
-from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition, State
+from nodes.core.closed_loop.bank_transfers import DEBIT_MARKS, BankTransfer, Disposition, State
 from nodes.core.closed_loop.payout_evidence import is_unexplained_payment
+from nodes.core.totals import Flows
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
@@ -39,10 +40,17 @@ class Choice(NamedTuple):
         return self.item.transfer
 
     @property
+    def marks_debit(self) -> bool:
+        """Whether the choice says if a debit is a settlement."""
+        return not (self.account or self.transfer.is_credit) and self.disposition in DEBIT_MARKS
+
+    @property
     def is_done(self) -> bool:
         """Whether the entry has been resolved in this way."""
         if self.account:
             return (self.item.state, self.item.account) == (State.CREDITED, self.account)
+        if self.marks_debit:
+            return self.disposition is self.transfer.disposition
         is_same_answer = self.disposition in (Disposition.UNSPECIFIED, self.transfer.disposition)
         return self.item.state is State.DISMISSED and is_same_answer
 
@@ -62,6 +70,8 @@ async def read_choices(engine: PaymentEngine, request: Request) -> list[Choice]:
         account = "@".join(split_account(transfer.account) or ())
         check_field("account", bool(account) or not transfer.account, "must be written user@BANK")
         has_disposition = is_single or rules.needs_disposition(item.transfer)
+        is_misplaced = request.disposition == Disposition.OTHER_DEBIT and item.transfer.is_credit
+        check_field("disposition", not is_misplaced, "must not call a credit a debit")
         choices.append(Choice(item, account, Disposition(request.disposition if has_disposition else 0)))
     return choices
 
@@ -81,7 +91,7 @@ async def check_resolution(engine: PaymentEngine, request: Request) -> list[Choi
     """Like `read_choices`, but refuse the whole request unless each of its choices is possible."""
     choices = await read_choices(engine, request)
     for choice in choices:
-        check_decision(choice)
+        check_decision(choice, engine.coordinator.totals.flows)
     if isinstance(request, pb.ResolveTransferRequest):
         await _check_single(engine, choices[0], despite_reversal=request.despite_reversal)
         return choices
@@ -93,9 +103,14 @@ async def check_resolution(engine: PaymentEngine, request: Request) -> list[Choi
     return choices
 
 
-def check_decision(choice: Choice) -> None:
+def check_decision(choice: Choice, flows: Flows) -> None:
     """Raise `FailedPrecondition` if no request can carry out a choice."""
     item = choice.item
+    if choice.marks_debit or choice.disposition is Disposition.SETTLEMENT:
+        if obstacle := rules.find_settlement_obstacle(choice.transfer, item.state, flows):
+            raise _refuse(choice, f"{obstacle}, so it cannot be a settlement")
+        if choice.marks_debit:
+            return
     if obstacle := rules.find_obstacle(choice.transfer, item.state, is_dismissal=not choice.account):
         raise _refuse(choice, obstacle)
     if item.state is State.CREDITED and item.account != choice.account:
@@ -118,7 +133,7 @@ def refuse_unexplained(choices: Sequence[Choice]) -> None:
 
 async def _check_single(engine: PaymentEngine, choice: Choice, *, despite_reversal: bool) -> None:
     transfer = choice.transfer
-    if choice.disposition:
+    if choice.disposition and not choice.marks_debit:
         check_field(
             "disposition", transfer.is_credit and not choice.account, "must be set only to dismiss a credit"
         )

@@ -23,6 +23,7 @@ from nodes.core.closed_loop import top_up
 from nodes.core.closed_loop.bank_transfers import BankTransfer, State, is_worth_repeating
 from nodes.core.closed_loop.batches import Row
 from nodes.core.closed_loop.real_account import Correction, RealAccount
+from nodes.core.closed_loop.transfer_resolutions import answer
 from nodes.core.models import Kind
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field
@@ -186,7 +187,7 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
     async def ResolveTransfer(
         self, request: pb.ResolveTransferRequest, context: Context
     ) -> pb.ResolveTransferResponse:
-        """Credit a recorded transfer to an account, or dismiss it."""
+        """Credit a recorded transfer to an account, or dismiss it, or mark a debit."""
         [transfer] = await encode_items(self._engine, await self._resolve(request))
         return pb.ResolveTransferResponse(transfer=transfer)
 
@@ -214,7 +215,8 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
                 return await self._record_outcomes(items)
             reopened, now_us = await reopen_reversals(self._engine, choices), self._engine.clock.now_us()
             items = [
-                it.item.updated(it.transfer.dismiss(now_us, it.disposition), it.item.outcome) for it in choices
+                it.item.updated(answer(it.transfer, it.item.state, now_us, it.disposition), it.item.outcome)
+                for it in choices
             ]
             return await self._record(items, reopened)
 

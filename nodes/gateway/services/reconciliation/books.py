@@ -7,7 +7,7 @@ so the entries are added up again if the real account has changed between two st
 withdrawal only afterwards, so the withdrawals of the leavers and of the runs under way are read first.
 """
 
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, time, tzinfo
 from functools import partial
@@ -18,11 +18,12 @@ from msgspec.structs import replace
 from interbank.sanitize import quote
 from nodes.common.clock import clock
 from nodes.core.closed_loop import reconciliation as rules
+from nodes.core.closed_loop.bank_debts import BankDebts, Settlement, list_debts
 from nodes.core.closed_loop.payouts import Payout
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.reconciliation import EntryFacts, FundingFacts, Reconciliation, Signs
-from nodes.core.models import BY_GATEWAY
-from nodes.core.settlement import Window
+from nodes.core.models import BY_GATEWAY, Decision
+from nodes.core.settlement import Debt, Window
 from nodes.core.users.registry import User
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
@@ -31,7 +32,7 @@ from nodes.gateway.services.bulk_funding.attempts import Series, load_series
 from nodes.gateway.services.cash.floats import load_float_minor
 from nodes.gateway.services.payments.lookup import find_window
 from nodes.gateway.services.settlement.accounts import read_closing_balances
-from nodes.gateway.services.settlement.balances import read_closing_total, sum_net_payments
+from nodes.gateway.services.settlement.balances import read_closing_total
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, NotFound, Unavailable, invalid_fields
 from nodes.storage.books import (
     AFTER_ALL_ENTRIES,
@@ -45,6 +46,7 @@ from nodes.storage.books import (
 _STEP_MERCHANTS = 100
 _STEP_ACCOUNTS = 2000
 _STEP_PAYOUTS = 250
+_STEP_WINDOWS = 100
 
 
 class Cut(NamedTuple):
@@ -59,8 +61,8 @@ class Cut(NamedTuple):
     """The number of the last chain entry whose changes of users count."""
     last_day: date
     time_zone: tzinfo
-    net_paid_minor: Mapping[str, int]
-    """The payments to each other bank, less those from it."""
+    debts: Sequence[Debt]
+    """The bank's debts and claims in all windows up to this one, including those that have been settled."""
 
     @property
     def last_booking_date(self) -> str:
@@ -74,6 +76,8 @@ class RealMoney(NamedTuple):
     account: RealAccount | None
     corrections: Sequence[Correction]
     earlier_cash_minor: int
+    first_date: str = ""
+    """The first day of the bank's statements, on this account or on a former one."""
 
 
 class Merchants(NamedTuple):
@@ -113,8 +117,9 @@ async def find_cut(bank: str, number: int, state: GatewayState) -> Cut:
         days = local_day(opened_at_us, zone), local_day(window.closed_at_us, zone)
         last_day = rules.find_last_day(*days, is_scheduled=window.closed_by == BY_GATEWAY)
         entry = await state.store.books.find_closing_entry(number)
-    net_paid_minor = sum_net_payments(state.windows, window)[bank]
-    return Cut(bank, ibans[bank], sorted(ibans), window, entry, last_day, zone, net_paid_minor)
+    earlier = [closed for closed in state.windows.closed.values() if closed.number < window.number]
+    debts = list_debts(bank, [*earlier, window])
+    return Cut(bank, ibans[bank], sorted(ibans), window, entry, last_day, zone, debts)
 
 
 async def load_real_money(cut: Cut, state: ReadState) -> RealMoney:
@@ -133,7 +138,7 @@ async def load_real_money(cut: Cut, state: ReadState) -> RealMoney:
         for correction in await reader.corrections(begun[-1].iban)
         if not correction.is_filled and correction.booking_date <= cut.last_booking_date
     ]
-    return RealMoney(begun[-1], corrections, earlier_cash_minor)
+    return RealMoney(begun[-1], corrections, earlier_cash_minor, min(account.first_date for account in begun))
 
 
 @dataclass
@@ -179,7 +184,8 @@ class Books:
         ``initial_minor`` is the result of `read_unrecorded_balances`.
         """
         found = Reconciliation()
-        for entry_facts, sum_minor in await self._sum_entries():  # This comes first, because it may renew `real`.
+        entry_sums = await self.sum_entries()  # This comes first, because it may renew `real`.
+        for entry_facts, sum_minor in entry_sums:
             found.add(rules.classify_entry(entry_facts), sum_minor)
         async for scope in self.funding_steps(self.cut.window.until):
             for facts, sum_minor in await self.engine.read(partial(_sum_funding, scope)):
@@ -198,7 +204,10 @@ class Books:
         found.add(rules.OPENING_BALANCE, self.real.account.opening_minor if self.real.account else 0)
         found.add(rules.CORRECTION, sum(correction.amount_minor for correction in self.real.corrections))
         found.add(rules.EARLIER_CASH, self.real.earlier_cash_minor)
-        found.add(rules.NET_PAID_TO_BANK, sum(self.cut.net_paid_minor.values()))
+        debts = await self.read_debts()
+        found.add(rules.UNSETTLED_DEBT, sum(map(debts.owed_minor, debts.unsettled)))
+        found.add(rules.SETTLED_DEBT, sum(debts.owed_minor(settlement.debt) for settlement in debts.settlements))
+        found.add(rules.IN_TRANSIT, self.in_transit_minor(debts, entry_sums))
         if merchants:
             found.add(rules.STALL_BALANCE, sum(merchants.stalls_minor.values()))
             found.add(rules.CASHIER_BALANCE, sum(merchants.cashiers_minor.values()))
@@ -231,7 +240,8 @@ class Books:
         iban, first_date = (account.iban, account.first_date) if account else ("", "")
         return EntryScope(cut.bank, iban, first_date, cut.last_booking_date, cut.window.until, self.credited)
 
-    async def _sum_entries(self) -> list[tuple[EntryFacts, int]]:
+    async def sum_entries(self) -> list[tuple[EntryFacts, int]]:
+        """Return the sums of the entries by their facts, which may repeat."""
         sums = list[tuple[EntryFacts, int]]()
 
         async def read(before: Position, state: ReadState) -> Position:
@@ -246,6 +256,28 @@ class Books:
         while position != BEFORE_ALL_ENTRIES:
             position = await self.engine.read(partial(read, position))
         return sums
+
+    # -- other banks ------------------------------------------------------------
+
+    async def read_debts(self) -> BankDebts:
+        """Return the bank's debts and claims, with the settlements that had committed by the cut."""
+
+        async def read(windows: range, state: ReadState) -> list[Decision]:
+            return await state.store.books.list_settlements(cut.bank, windows, cut.window.until)
+
+        cut, settlements = self.cut, list[Settlement]()
+        for first in range(1, cut.window.number, _STEP_WINDOWS):
+            for decision in await self.engine.read(partial(read, range(first, first + _STEP_WINDOWS))):
+                settlements.append(Settlement(decision, local_day(decision.decided_at_us, cut.time_zone)))
+        settlements.sort(key=lambda settlement: settlement.decision.sequence)
+        return BankDebts(cut.bank, cut.debts, settlements)
+
+    def in_transit_minor(self, debts: BankDebts, entry_sums: Iterable[tuple[EntryFacts, int]]) -> int:
+        """Return what is in transit between the banks. Without a statement, no transfer is awaited."""
+        if not self.real.first_date:
+            return 0
+        first_day = date.fromisoformat(self.real.first_date)
+        return debts.in_transit_minor(rules.sum_marked(entry_sums), first_day, self.cut.last_day)
 
     # -- deposits and withdrawals -----------------------------------------------
 

@@ -23,6 +23,7 @@ from nodes.core.closed_loop.batches import account_of
 from nodes.core.closed_loop.payouts import Payout, end_to_end_id
 from nodes.core.closed_loop.reconciliation import EntryFacts, FundingFacts, Line, Signs
 from nodes.core.models import Decision
+from nodes.core.settlement import Debt
 from nodes.gateway.batch import ReadState
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.bulk_funding.attempts import load_outcomes
@@ -40,6 +41,8 @@ _DISPOSITIONS = {
     Disposition.OWN_MONEY: pb.RECONCILIATION_ITEM_KIND_OWN_MONEY,
     Disposition.SENT_BACK: pb.RECONCILIATION_ITEM_KIND_SENT_BACK,
     Disposition.DEPOSITED_BY_HAND: pb.RECONCILIATION_ITEM_KIND_DEPOSITED_BY_HAND,
+    Disposition.SETTLEMENT: pb.RECONCILIATION_ITEM_KIND_SETTLEMENT_ENTRY,
+    Disposition.OTHER_DEBIT: pb.RECONCILIATION_ITEM_KIND_DEBIT,
 }
 
 
@@ -145,7 +148,10 @@ def _describe_entry(transfer: BankTransfer, sign: int, deposit: Decision | None)
     kinds = (
         (transfer.payout_state, pb.RECONCILIATION_ITEM_KIND_PAYOUT_ENTRY),
         (not transfer.is_credit and transfer.is_reversal, pb.RECONCILIATION_ITEM_KIND_RECALL),
-        (not transfer.is_credit, pb.RECONCILIATION_ITEM_KIND_DEBIT),
+        (
+            not transfer.is_credit and transfer.disposition is not Disposition.SETTLEMENT,
+            pb.RECONCILIATION_ITEM_KIND_DEBIT,
+        ),
         (deposit, pb.RECONCILIATION_ITEM_KIND_CREDIT),
         (transfer.disposition, _DISPOSITIONS[transfer.disposition]),
         (transfer.is_reversal, pb.RECONCILIATION_ITEM_KIND_RETURNED_DEBIT),
@@ -281,10 +287,37 @@ def _describe_payout(
     return pb.ReconciliationItem(kind=kind, date=day, account=payout.account, note=end_to_end_id(payout.id))
 
 
+# -- other banks ----------------------------------------------------------------
+
+
+async def _list_debts(books: Books, line: Line) -> list[pb.ReconciliationItem]:
+    """Return the unsettled debts or the settled ones, whichever belong to a line, and what is in transit."""
+
+    def describe(kind: "pb.ReconciliationItemKind.ValueType", debt: Debt) -> pb.ReconciliationItem:
+        [other], note = debt.banks - {debts.bank}, f"Window {debt.window}"
+        return pb.ReconciliationItem(kind=kind, amount_minor=debts.owed_minor(debt), name=other, note=note)
+
+    debts, items = await books.read_debts(), []
+    if line in rules.UNSETTLED_DEBT:
+        items += [describe(pb.RECONCILIATION_ITEM_KIND_UNSETTLED_DEBT, debt) for debt in reversed(debts.unsettled)]
+    if line in rules.SETTLED_DEBT:
+        for settlement in reversed(debts.settlements):
+            transaction = settlement.decision.transaction
+            items.append(item := describe(pb.RECONCILIATION_ITEM_KIND_OTHER_BANK, settlement.debt))
+            item.date, item.actor = settlement.day.isoformat(), transaction.actor
+            item.transaction_id = format_transaction_id(*transaction.key)
+    if transit_minor := books.in_transit_minor(debts, await books.sum_entries()):
+        kind = pb.RECONCILIATION_ITEM_KIND_SETTLEMENT_IN_TRANSIT
+        items.append(pb.ReconciliationItem(kind=kind, amount_minor=rules.IN_TRANSIT[line] * transit_minor))
+    return items
+
+
 # -- everything else ------------------------------------------------------------
 
 
 async def _list_others(books: Books, line: Line, initial_minor: Mapping[str, int]) -> list[pb.ReconciliationItem]:
+    if line in rules.IN_TRANSIT:
+        return await _list_debts(books, line)
     items = await _list_payout_differences(books, line)
     for signs, item in _describe_figures(books, initial_minor):
         # A correction of zero has still let a refused statement in.
@@ -343,9 +376,6 @@ def _describe_figures(
     for user, amount_minor in initial_minor.items():
         kind = pb.RECONCILIATION_ITEM_KIND_INITIAL_BALANCE
         yield books.classify_unrecorded(user), _of_account(books, kind, user, amount_minor)
-    for bank, amount_minor in sorted(books.cut.net_paid_minor.items()):
-        kind = pb.RECONCILIATION_ITEM_KIND_OTHER_BANK
-        yield rules.NET_PAID_TO_BANK, item(kind=kind, amount_minor=amount_minor, name=bank)
 
 
 def _of_account(

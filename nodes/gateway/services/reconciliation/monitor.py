@@ -1,7 +1,7 @@
 """Warns of payouts that need attention and, at a bank with an IBAN, of a shortfall or an overdue statement.
 
-Only a deposit, a withdrawal, an import or a payment between banks changes a surplus. The monitor checks soon after
-any of the first three, and otherwise rarely. After each check, it rests for many times the check's duration.
+Only a deposit, a withdrawal, a settlement or the real account's records change a surplus. The monitor checks soon
+after any of these, and otherwise rarely. After each check, it rests for many times the check's duration.
 
 Every console can read the gateway's status, including the one that faces the internet, so the warnings contain no
 amounts. They inform, and never block a payment.

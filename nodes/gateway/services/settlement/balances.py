@@ -97,7 +97,7 @@ async def _sum_funding(engine: PaymentEngine, bank: str, after: int, until: int)
     return in_minor, out_minor
 
 
-def sum_net_payments(windows: Windows, window: Window) -> dict[str, Counter[str]]:
+def _sum_net_payments(windows: Windows, window: Window) -> dict[str, Counter[str]]:
     """Return what each bank had paid to each other bank by the end of a window, less what it had received."""
     net_minor = defaultdict[str, Counter[str]](Counter)
     for period in (*(closed for closed in windows.closed.values() if closed.number < window.number), window):
@@ -112,7 +112,7 @@ async def _sum_transfers(window: Window, state: GatewayState) -> tuple[int, str,
 
     An offset adds the net transfers up to the end of ``window``, and removes all settlements so far.
     """
-    totals, paid = state.coordinator.totals, sum_net_payments(state.windows, window)
+    totals, paid = state.coordinator.totals, _sum_net_payments(state.windows, window)
     net_minor = Counter({bank: -others.total() for bank, others in paid.items()})
     for creditor, debts in totals.settled.items():
         net_minor[creditor] -= sum(debts.values())

@@ -24,7 +24,7 @@ from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, TransactionKind
 from nodes.bank_statements import transfers as bank_transfers
 from nodes.bank_statements.archives import File
 from nodes.bank_statements.upload import read_upload
-from nodes.core.closed_loop.bank_transfers import State
+from nodes.core.closed_loop.bank_transfers import Disposition, State
 from nodes.core.models import Kind
 from nodes.spreadsheets.funding_file import read_funding_file
 from nodes.web.base.forms import errors_in_form
@@ -53,6 +53,7 @@ WORDS = {
     "describe_skipped": bank_transfers.describe_skipped,
     "count_and_total": bank_transfers.count_and_total,
     "dispositions": bank_transfers.DISPOSITIONS,
+    "Disposition": Disposition,
 }
 
 router = APIRouter(prefix="/top-ups")

@@ -16,6 +16,7 @@ from interbank.money import AMOUNT_MAX, parse_amount
 from interbank.v1 import admin_pb2
 from interbank.v1 import bank_statement_pb2 as pb
 from nodes.bank_statements.transfers import DISPOSITIONS
+from nodes.core.closed_loop.bank_transfers import Disposition
 from nodes.core.closed_loop.transfer_resolutions import SEVERAL_MAX
 from nodes.presentation.cautions import CHECK_LISTED_CREDITS, warn_of_dismissals
 from nodes.web.base.forms import errors_in_form
@@ -170,9 +171,9 @@ async def resolve_transfer(  # noqa: PLR0913, PLR0917 - the fields of the form
     account: Annotated[str, Form()] = "",
     reason: Annotated[str, Form()] = "",
     despite_reversal: Annotated[bool, Form()] = False,
-    disposition: Annotated[int, Form(ge=0, le=max(DISPOSITIONS))] = 0,
+    disposition: Annotated[int, Form(ge=0, le=max(Disposition))] = 0,
 ) -> Response:
-    """Credit a transfer to ``account``, or dismiss it as ``disposition`` says. It is safe to repeat."""
+    """Credit a transfer to ``account``, or dismiss or mark it as ``disposition`` says. It is safe to repeat."""
     with errors_in_form(request, "top_ups_answer.html.j2"):
         order = pb.ResolveTransferRequest(
             id=transfer_id, account=account, reason=reason, despite_reversal=despite_reversal

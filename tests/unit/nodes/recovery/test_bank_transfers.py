@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from interbank.blocking import run_without_loop
-from nodes.core.closed_loop.bank_transfers import Disposition, State, StatementEntry, state_of
+from nodes.core.closed_loop.bank_transfers import Answer, Disposition, State, StatementEntry, state_of
 from nodes.core.closed_loop.real_account import Correction
 from nodes.core.closed_loop.statement_parts import Part, Statement
 from nodes.core.closed_loop.statements import Recorded, plan_import
@@ -132,6 +132,21 @@ def store_rows(nodes, *rows):
 
 def now_us():
     return time.time_ns() // 1000
+
+
+@pytest.mark.parametrize("is_in_backup", [False, True])
+def test_a_debit_keeps_the_mark_that_it_had_at_the_chosen_moment(site, is_in_backup):
+    debit = replace(transfer_of(80), is_credit=False).close()
+    if is_in_backup:
+        with site.running() as nodes:
+            store_rows(nodes, debit)
+        site.back_up("second")
+    marked = debit.with_marks([Answer(now_us(), Disposition.SETTLEMENT)])
+    with thief(site) as nodes:
+        unmarked = marked.with_marks([*marked.marks, Answer(nodes.now_us, Disposition.OTHER_DEBIT)])
+        store_rows(nodes, unmarked), nodes.pay()
+    go_back(site)
+    assert read_rows(site) == [marked]
 
 
 @pytest.mark.parametrize("backup", ["none", "open", "dismissed"])

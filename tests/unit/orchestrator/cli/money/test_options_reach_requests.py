@@ -151,6 +151,12 @@ COMMANDS = {
         "number": ("", "number: 7"),
         "--reference": ("", 'reference: "RTGS"'),
     }),
+    "settlement mark": Command("E1 --reason why", "ResolveTransferRequest", {
+        **BY,
+        **REASON,
+        "entry_id": ("", 'id: "E1"'),
+        "--as": ("--as other-debit", "disposition: TRANSFER_DISPOSITION_OTHER_DEBIT"),
+    }),
     "payout run": Command("--members --out out --yes", "PlanPayoutRunRequest StartPayoutRunRequest", {
         **BY,
         "--yes": ("", ASKS),

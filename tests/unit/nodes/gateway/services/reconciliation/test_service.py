@@ -15,6 +15,7 @@ from interbank.v1 import reconciliation_pb2 as pb
 from nodes.bank_statements.transfers import group_transfers, request_import
 from nodes.common.clock import Clock, clock
 from nodes.common.tasks import cancel_all
+from nodes.core.closed_loop.bank_debts import TRANSIT_DAYS_MAX
 from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition, State
 from nodes.core.closed_loop.payouts import (
     Payout,
@@ -28,6 +29,7 @@ from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.reconciliation import Line
 from nodes.core.closed_loop.write_offs import first_write_off_id
 from nodes.core.models import BY_OPERATOR, THE_BANK, Consent, Kind, Transaction
+from nodes.core.settlement import Debt
 from nodes.core.users.registry import Bank, RegistryChange
 from nodes.gateway.batch import close_window, store_window
 from nodes.gateway.services.bank_statements.erasure import erase_debit_texts
@@ -241,7 +243,7 @@ MONTH = {
     "CORRECTIONS": 13,
     "OTHER_DEPOSITS": -777,
     "OTHER_WITHDRAWALS": 50,
-    "OTHER_BANKS": 15,
+    "BANK_DEBTS": 15,
 }
 CLOSED_MONTH = {name: minor for name, minor in MONTH.items() if name != "CASH_IN_DRAWERS"} | {"CASH_IN_OFFICE": 65}
 
@@ -458,7 +460,7 @@ async def test_a_new_iban_starts_a_new_account_and_earlier_months_keep_the_old_o
 
 async def test_each_bank_has_its_own_reconciliation_even_if_another_is_down(office, monkeypatch):
     await play_month(office)
-    assert await office.lines(bank="ICICI") == {"MEMBERS": 2015, "STARTING_SURPLUS": -2000, "OTHER_BANKS": -15}
+    assert await office.lines(bank="ICICI") == {"MEMBERS": 2015, "STARTING_SURPLUS": -2000, "BANK_DEBTS": -15}
     office.engine.bank_disconnected("ICICI")
     monkeypatch.setattr("nodes.gateway.banks.snapshots._RETRY_FOR_S", 3600)
     assert await office.lines() == MONTH
@@ -761,6 +763,127 @@ async def test_a_payout_is_owed_even_in_an_interrupted_run_and_overdue_after_a_w
 
 
 # -- leavers --------------------------------------------------------------------
+
+
+class Settling(Payouts):
+    """HDFC is even, and has a debt of ``owed_minor`` to ICICI from window 1. A claim is negative."""
+
+    async def owe(self, owed_minor):
+        banks = ("HDFC", "ICICI") if owed_minor > 0 else ("ICICI", "HDFC")
+        await self.upload(self.entry(1, text=""), self.entry(-1))
+        await self.mark(1, Disposition.OWN_MONEY)
+        order = Transaction(uuid4().bytes, "alice", banks[0], "bob", banks[1], abs(owed_minor), "INR", "")
+        assert (await self.office.engine.pay(order, Consent("", b"", clock.now_us()))).decision.is_committed
+        self.debt = Debt((await self.office.close()).number, *banks, abs(owed_minor), "INR")
+
+    async def record(self):
+        order = self.debt.settlement(uuid4().bytes, "dave", "RTGS")
+        assert (await self.office.engine.pay(order, Consent("", b"", clock.now_us()))).decision.is_committed
+
+    async def mark(self, amount_minor, disposition=Disposition.SETTLEMENT):
+        [entry] = (it for it in await self.recorded() if it.signed_minor == amount_minor)
+        request = statements.ResolveTransferRequest(id=entry.id, disposition=disposition, reason="a", actor="dave")
+        return (await self.service.ResolveTransfer(request, None)).transfer
+
+    async def transfer(self, amount_minor):
+        await self.upload(self.entry(amount_minor, text="window 1", counterparty="ICICI"))
+        await self.mark(amount_minor)
+
+    async def standing(self, window=0):
+        """Return the debts to other banks, and the surplus."""
+        lines = await self.office.lines(window)
+        return lines.get("BANK_DEBTS", 0), (await self.office.get(window)).surplus_minor
+
+
+@pytest.mark.parametrize(("owed_minor", "fee_minor"), [(100, 80), (-100, 0)])
+async def test_the_bank_that_is_short_gets_the_warning_whatever_it_owes_other_banks(office, owed_minor, fee_minor):
+    await (bank := Settling(office)).owe(owed_minor)
+    await bank.upload(*([bank.entry(-fee_minor)] if fee_minor else []))
+    assert await bank.standing() == (owed_minor, -fee_minor)
+    assert ("shortfall HDFC" in await office.warnings()) == bool(fee_minor)
+    [item] = await office.items(Line.BANK_DEBTS)
+    assert (item.kind, item.name) == (pb.RECONCILIATION_ITEM_KIND_UNSETTLED_DEBT, "ICICI")
+
+
+@ON_BOTH_DATABASES
+@pytest.mark.parametrize("is_recorded_first", [False, True])
+@pytest.mark.parametrize("owed_minor", [100, -100])
+async def test_a_settlement_keeps_every_window_even_in_either_order(office, owed_minor, is_recorded_first):
+    await (bank := Settling(office)).owe(owed_minor)
+    steps = [bank.record, lambda: bank.transfer(-owed_minor)]
+    for step in steps if is_recorded_first else steps[::-1]:
+        office.today += 1
+        await step()
+        await office.close()
+    between_minor = owed_minor if is_recorded_first else 0
+    assert [await bank.standing(window) for window in (1, 2, 3)] == [(owed_minor, 0), (between_minor, 0), (0, 0)]
+    office.today += TRANSIT_DAYS_MAX + 1
+    assert await bank.standing() == (0, 0)
+    assert "OTHER_BANKS" not in await office.lines()
+    assert not await bank.unmatched()
+
+
+async def test_a_creditor_is_short_of_a_settlement_whose_transfer_never_comes(office):
+    await (bank := Settling(office)).owe(-100)
+    await bank.record()
+    office.today += TRANSIT_DAYS_MAX
+    assert await bank.standing() == (-100, 0)
+    office.today += 1
+    assert await bank.standing() == (0, -100)
+    await bank.transfer(100)
+    assert await bank.standing() == (0, 0)
+
+
+async def test_a_marked_debit_pays_no_more_than_is_owed_and_its_mark_can_be_removed(office):
+    await (bank := Settling(office)).owe(100)
+    await bank.transfer(-700)
+    marked = await bank.recorded()
+    assert (await bank.mark(-700)).state == State.DEBIT
+    assert (await bank.standing(), await bank.recorded()) == ((0, -600), marked)
+    await bank.mark(-700, Disposition.OTHER_DEBIT)
+    assert await bank.standing() == (100, -700)
+    assert await refusal(bank.mark(1, Disposition.OTHER_DEBIT)) == "INVALID_ARGUMENT disposition"
+    assert await refusal(bank.mark(-700, Disposition.OWN_MONEY)) == "FAILED_PRECONDITION"
+
+
+async def test_a_bank_without_payments_to_or_from_other_banks_has_no_settlement(office):
+    await (bank := Settling(office)).upload(bank.entry(-5), bank.entry(6, text=""))
+    assert {await refusal(bank.mark(amount_minor)) for amount_minor in (-5, 6)} == {"FAILED_PRECONDITION"}
+
+
+async def test_no_recall_payout_or_top_up_can_be_marked_as_a_settlement(office):
+    await (bank := Settling(office)).start()
+    await bank.owe(100)
+    recalls = bank.entry(-21, is_reversal=True), bank.entry(22, text=""), bank.entry(-22, is_reversal=True)
+    payouts = bank.entry(-100, 0), bank.entry(-99, 1), bank.entry(300, 2), bank.entry(23, is_return=True)
+    await bank.upload(bank.entry(20), *recalls, *payouts)
+    before = await bank.recorded()
+    for amount_minor in 20, -21, 22, -22, -100, -99, 300, 23:
+        assert await refusal(bank.mark(amount_minor)) == "FAILED_PRECONDITION", amount_minor
+    assert await bank.recorded() == before
+
+
+@ON_BOTH_DATABASES
+@pytest.mark.parametrize("is_recall", [False, True])
+async def test_a_marked_debit_that_a_later_export_shows_to_be_no_settlement_needs_attention(office, is_recall):
+    await (bank := Settling(office)).start()
+    await bank.owe(100)
+    await bank.transfer(-99)
+    bank.entries[-1] |= {"is_reversal": True} if is_recall else {"end_to_end_id": end_to_end_id(bank.ids[0])}
+    await bank.upload(bank.entry(-2))
+    assert [it.state for it in await bank.unmatched()] == [State.REVERSAL if is_recall else State.PAYOUT_MISMATCH]
+    assert await bank.standing() == (100, -101)
+
+
+@ON_BOTH_DATABASES
+async def test_a_claim_returns_when_the_transfer_that_has_paid_it_is_recalled(office):
+    await (bank := Settling(office)).owe(-100)
+    office.today = 1
+    await bank.transfer(100)
+    await office.close()
+    office.today = 2
+    assert await bank.upload(bank.entry(-100, is_reversal=True, text="", counterparty="ICICI")) == ["REVERSAL"]
+    assert [await bank.standing(window) for window in (2, 0)] == [(0, 0), (-100, 0)]
 
 
 class Leaver(Payouts):
