@@ -5,53 +5,31 @@ therefore yield the same fields in every version of both formats, and in every l
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import date
-from decimal import Decimal
+from decimal import Decimal, InvalidOperation
 from typing import NamedTuple
-from xml.parsers import expat
-
-from lxml import etree
 
 from interbank.money import normalize_currency, parse_amount
 from interbank.sanitize import quote
-from interbank.spreadsheets import EncodingError, choose_encoding
 from interbank.v1.bank_statement_pb2 import BankStatementEntry
+from nodes.bank_statements.xml_records import ADVICE, Record, read_records
 from nodes.core.closed_loop.bank_transfers import ENTRIES_MAX
 
-FILE_BYTES_MAX = 20_000_000
-"""A statement of 2,000 entries has up to 6 MB."""
-PARTS_MAX = 1000
-"""The most statements in one upload, which is enough for the daily files of two years."""
+TOO_MANY_ENTRIES = f"there are more than {ENTRIES_MAX:,} entries in all; import fewer days at a time"
 
-_NODES_MAX = 1_000_000
-"""Each tag and each attribute needs memory, however few bytes it has. Empty tags and attributes count twice."""
-_PROLOG_BYTES_MAX = 65_536
 _TEXT_MAX, _NAME_MAX = 1000, 140
 _RAW_TEXT_MAX = 100_000
 """Splitting a text into words needs twenty times its size in memory."""
-_FORMAT = re.compile(r"([a-z]{4}\.[0-9]{3})\.[0-9]{3}\.[0-9]{2}")
 _DECIMAL = re.compile(r"\+?([0-9]+\.?[0-9]*|\.[0-9]+)")
+_AMOUNT_PLACES = 6
+"""ISO 20022 allows five decimal places. What some banks write far beyond them is the error of a binary float."""
 _PART_AMOUNTS = "Amt", "AmtDtls/TxAmt/Amt", "AmtDtls/CntrValAmt/Amt", "AmtDtls/InstdAmt/Amt"
 """The places in which banks state the amount of one transfer of an entry, in order of preference."""
 _FILE_IDS = "MsgId", "PmtInfId"
-_ADVICE = "download the statement from the bank again, in the format camt.053 or camt.052"
-_TOO_LARGE = "the file is too large; download a statement for fewer days"
-_OTHER_FORMATS = {
-    "a PDF document": re.compile(rb"\A%PDF"),
-    "an Excel workbook": re.compile(rb"\A\xd0\xcf\x11\xe0"),
-    "an archive other than ZIP": re.compile(rb"\A(\x1f\x8b|7z\xbc|Rar!)"),
-    "an OFX statement": re.compile(rb"OFXHEADER"),
-    "an MT940 or MT942 statement": re.compile(rb"\A[^<]*:20:[^<]*:25:"),
-    "a CSV file": re.compile(rb"\A[^<{\n]*[,;\t][^<\n]*[^<\s]"),
-}
-"""The other downloads that banks offer, each with a pattern for the start of its file."""
-_START_BYTES = 1024
 _BALANCE_TYPES = "PRCD", "OPBD", "ITBD", "CLBD"
 """The types of booked balances, in the order in which they occur on one day."""
-
-_Element = etree._Element
 
 
 class Balance(NamedTuple):
@@ -77,6 +55,8 @@ class Part(NamedTuple):
     id: str
     page: int
     """The number of the page, which is 1 if the bank does not number them."""
+    may_continue: bool
+    """The page is numbered, and is not marked as the last one."""
     rank: tuple[int, str]
     """The bank's sequence number and the time of creation, by which the parts of one day are sorted."""
     sequence_number: int
@@ -87,121 +67,101 @@ class Part(NamedTuple):
     """The first day of the period that the part names, if that period begins at midnight, or ""."""
 
 
-def read_file(name: str, data: bytes, entries_left: int) -> list[Part]:
-    """Return the statements or reports of a file, in the file's order, with at most ``entries_left`` entries.
+def read_file(name: str, chunks: Iterable[bytes], entries_left: int) -> Iterator[Part]:
+    """Yield the statements or reports of a file, in the file's order, with at most ``entries_left`` entries.
 
     Raises `ValueError` with a message for the person who chose the file.
     """
-    root, parts = _parse(data), []
-    elements = root.findall("*/Stmt") + root.findall("*/Rpt")
-    if not 0 < len(elements) <= PARTS_MAX:
-        raise ValueError(_TOO_LARGE if elements else f"the file contains no statement; {_ADVICE}")
-    message_page = _text(root, "*/GrpHdr/MsgPgntn/PgNb")
-    for number, element in enumerate(elements, 1):
-        place, entries = f"statement {number}", list[BankStatementEntry]()
-        if not (account := _text(element, "Acct/Id/IBAN", "Acct/Id/Othr/Id", "Acct/Id/PrtryAcct/Id")):
-            raise ValueError(f"in {place}, its account (Acct) is missing; {_ADVICE}")
-        account = _compact(account)
+    number, position, entries = 1, 0, list[BankStatementEntry]()
+    for record in read_records(chunks):
+        assert record.parent is not None
+        if record.kind == "Ntry":
+            position += 1
+            try:
+                entries += _read_transfers(record, _read_account(record.parent), position)
+            except ValueError as error:
+                raise ValueError(f"in entry {position} of statement {number}, {error}; {ADVICE}") from None
+            if len(entries) > entries_left:
+                raise ValueError(TOO_MANY_ENTRIES)
+            continue
         try:
-            balances = _read_balances(element)
-            for position, entry in enumerate(element.iterfind("Ntry"), 1):
-                place = f"entry {position} of statement {number}"
-                entries += _read_transfers(entry, account, position)
-                if len(entries) > entries_left:
-                    break
+            yield _read_part(name, record, record.parent, entries)
         except ValueError as error:
-            raise ValueError(f"in {place}, {error}; {_ADVICE}") from None
-        if (entries_left := entries_left - len(entries)) < 0:
-            raise ValueError(f"there are more than {ENTRIES_MAX:,} entries in all; import fewer days at a time")
-        page = _text(element, "StmtPgntn/PgNb", "RptPgntn/PgNb") or message_page
-        sequence_number, is_report = _number(_text(element, "ElctrncSeqNb", "LglSeqNb")), element.tag == "Rpt"
-        previous_day = max((balance.day for balance in balances if balance.code == "PRCD"), default="")
-        parts.append(
-            Part(
-                f"{name}, statement {number}" if len(elements) > 1 else name,
-                account,
-                entries,
-                *_choose_balances(balances, entries),
-                id=_text(element, "Id"),
-                page=_number(page) or 1,
-                rank=(sequence_number, _text(element, "CreDtTm")),
-                sequence_number=0 if is_report else sequence_number,
-                previous_closing_day="" if is_report else previous_day,
-                from_day=_read_from_day(element),
-            )
-        )
-    return parts
+            raise ValueError(f"in statement {number}, {error}; {ADVICE}") from None
+        entries_left -= len(entries)
+        number, position, entries = number + 1, 0, []
+    if number == 1:
+        raise ValueError(f"the file contains no statement; {ADVICE}")
 
 
-def _parse(data: bytes) -> _Element:
-    """Return the root of a camt.053 or camt.052 document, whose elements have lost their namespace."""
-    if len(data) > FILE_BYTES_MAX:
-        raise ValueError(_TOO_LARGE)
-    for name, pattern in _OTHER_FORMATS.items():
-        if pattern.search(data[:_START_BYTES]):
-            raise ValueError(f"the file is {name}; {_ADVICE}")
-    # The parsers get UTF-8, and ignore the declaration, so they see exactly the tags that are counted here.
-    try:
-        data = data.decode(choose_encoding(data)).encode().lstrip()
-    except EncodingError as error:
-        raise ValueError(f"the file {error}, or {_ADVICE}") from None
-    if data.count(b"<") + data.count(b"/>") + 2 * data.count(b"=") > _NODES_MAX:
-        raise ValueError(_TOO_LARGE)
-    # libxml2 itself limits the nesting depth and the length of a text.
-    parser = etree.XMLParser(encoding="utf-8", resolve_entities=False, remove_comments=True, remove_pis=True)
-    try:
-        _check_prolog(data)
-        root = etree.fromstring(data, parser)
-    except (etree.XMLSyntaxError, expat.ExpatError) as error:
-        raise ValueError(f"the file is not well-formed XML at line {error.lineno}; {_ADVICE}") from None
-    namespace = root.nsmap.get(root.prefix, "")
-    found = _FORMAT.search(namespace) if len(namespace) <= _NAME_MAX else None
-    if not found or found[1] not in ("camt.053", "camt.052"):
-        raise ValueError(f"the file is {f'a {found[1]} document' if found else 'not a bank statement'}; {_ADVICE}")
-    for element in root.iter(f"{{{namespace}}}*"):
-        element.tag = etree.QName(element).localname
-    return root
+def _read_account(statement: Record) -> str:
+    return _compact(_text(statement, "Acct/Id/IBAN", "Acct/Id/Othr/Id", "Acct/Id/PrtryAcct/Id"))
 
 
-def _check_prolog(data: bytes) -> None:
-    """Refuse a DOCTYPE before a tree is built, because its declarations and entities need memory without tags."""
+def _read_part(name: str, statement: Record, document: Record, entries: list[BankStatementEntry]) -> Part:
+    if not (account := _read_account(statement)):
+        raise ValueError("its account (Acct) is missing")
+    balances, is_report = _read_balances(statement), statement.kind == "Rpt"
+    previous_day = max((balance.day for balance in balances if balance.code == "PRCD"), default="")
+    page, last_page_mark = (
+        _text(statement, f"StmtPgntn/{field}", f"RptPgntn/{field}") or _text(document, f"GrpHdr/MsgPgntn/{field}")
+        for field in ("PgNb", "LastPgInd")
+    )
+    sequence_number = _number(_text(statement, "ElctrncSeqNb", "LglSeqNb"))
+    return Part(
+        name,
+        account,
+        entries,
+        *_choose_balances(_date_balances(balances, statement, entries), entries),
+        id=_text(statement, "Id"),
+        page=_number(page) or 1,
+        may_continue=bool(page) and not _is_true(last_page_mark),
+        rank=(sequence_number, _text(statement, "CreDtTm")),
+        sequence_number=0 if is_report else sequence_number,
+        previous_closing_day="" if is_report else previous_day,
+        from_day=_read_from_day(statement),
+    )
 
-    def refuse(*_: object) -> None:
-        raise ValueError(f"the file has a DOCTYPE, which is not allowed; {_ADVICE}")
 
-    parser, elements = expat.ParserCreate("utf-8"), list[str]()
-    parser.StartDoctypeDeclHandler, parser.StartElementHandler = refuse, lambda name, _: elements.append(name)
-    parser.Parse(data[:_PROLOG_BYTES_MAX], len(data) <= _PROLOG_BYTES_MAX)
-    if not elements:
-        raise ValueError(f"the file is not a bank statement; {_ADVICE}")
+def _read_from_day(statement: Record) -> str:
+    day, _, time = _text(statement, "FrToDt/FrDtTm").partition("T")
+    return _day_if_valid(day) if not time or time.startswith("00:00") else ""
 
 
-def _read_from_day(element: _Element) -> str:
-    day, _, time = _text(element, "FrToDt/FrDtTm").partition("T")
-    if not time or time.startswith("00:00"):
-        with suppress(ValueError):  # Only the balances and the entries must be right.
-            return date.fromisoformat(day).isoformat()
+def _day_if_valid(text: str) -> str:
+    with suppress(ValueError):  # Only the balances and the entries must be right.
+        return date.fromisoformat(text).isoformat()
     return ""
 
 
-def _read_balances(element: _Element) -> list[Balance]:
-    """Return the booked balances of a statement in the currency of its account, oldest first."""
+def _read_balances(statement: Record) -> list[Balance]:
+    """Return the booked balances of a statement in the currency of its account. Their days may be empty."""
     balances = []
-    for found in element.iterfind("Bal"):
+    for found in statement.children:
         code = _text(found, "Tp/CdOrPrtry/Cd", "Tp/CdOrPrtry/Prtry", "Tp/Cd", "Tp/Prtry")
         if code not in _BALANCE_TYPES:
             continue
-        if not (day := _date(found, "Dt")):
-            raise ValueError(f"the date (Dt) of the balance {code} is missing")
-        amount_minor, currency = _money(found.find("Amt"))
+        amount_minor, currency = _own_money(found)
+        signed_minor = amount_minor if _is_credit(found) else -amount_minor
         is_interim = code == "ITBD" or _text(found, "Tp/SubTp/Cd") == "INTM"
-        balances.append(Balance(day, code, amount_minor * (1 if _is_credit(found) else -1), currency, is_interim))
+        balances.append(Balance(_date(found, "Dt"), code, signed_minor, currency, is_interim))
     currencies = [balance.currency for balance in balances]
-    currency = min(currencies, key=_text(element, "Acct/Ccy").__ne__, default="")
-    return sorted(
-        (balance for balance in balances if balance.currency == currency),
-        key=lambda balance: (balance.day, _BALANCE_TYPES.index(balance.code)),
-    )
+    currency = min(currencies, key=_text(statement, "Acct/Ccy").__ne__, default="")
+    return [balance for balance in balances if balance.currency == currency]
+
+
+def _date_balances(balances: list[Balance], statement: Record, entries: list[BankStatementEntry]) -> list[Balance]:
+    """Return the balances oldest first. One without a date gets the statement's first or last known day."""
+    days = {entry.booking_date for entry in entries if entry.is_booked} | {balance.day for balance in balances}
+    stated = (_day_if_valid(_text(statement, path)[:10]) for path in ("FrToDt/ToDtTm", "CreDtTm"))
+    known = sorted(days - {""}) or [*filter(None, stated)][:1]
+    dated = []
+    for balance in balances:
+        if not known:
+            raise ValueError(f"the date (Dt) of the balance {balance.code} is missing, and so is any other date")
+        is_opening = balance.code in ("PRCD", "OPBD")
+        dated.append(balance._replace(day=balance.day or (known[0] if is_opening else known[-1])))
+    return sorted(dated, key=lambda balance: (balance.day, _BALANCE_TYPES.index(balance.code)))
 
 
 def _choose_balances(
@@ -218,11 +178,11 @@ def _choose_balances(
     return opening, closing
 
 
-def _read_transfers(entry: _Element, account: str, position: int) -> Iterator[BankStatementEntry]:
+def _read_transfers(entry: Record, account: str, position: int) -> Iterator[BankStatementEntry]:
     """Yield the transfers of an entry. Their amounts always add up to the amount that the bank booked."""
     if not (status := _text(entry, "Sts/Cd", "Sts/Prtry", "Sts")):
         raise ValueError("the status (Sts) is missing")
-    amount_minor, currency = _money(entry.find("Amt"))
+    amount_minor, currency = _own_money(entry)
     whole = BankStatementEntry(
         booking_date=_date(entry, "BookgDt") or _date(entry, "ValDt"),
         amount_minor=amount_minor,
@@ -230,14 +190,14 @@ def _read_transfers(entry: _Element, account: str, position: int) -> Iterator[Ba
         is_credit=_is_credit(entry),
         is_booked=status == "BOOK",
         is_reversal=_has_reversal_indicator(entry),
-        is_return=entry.find("RtrInf") is not None,
+        is_return=entry.has("RtrInf"),
         bank_reference=_text(entry, "AcctSvcrRef")[:_NAME_MAX],
     )
     if whole.is_booked and not whole.booking_date:
         raise ValueError("the booking date (BookgDt) is missing")
-    details = entry.findall("NtryDtls/TxDtls")
+    details = entry.children
     if not whole.is_credit or whole.is_reversal or whole.is_return or any(map(_is_return, details)):
-        names = (_text(entry, f"NtryDtls/Btch/{name}", f"NtryDtls/TxDtls/Refs/{name}") for name in _FILE_IDS)
+        names = (_read_file_id(entry, name) for name in _FILE_IDS)
         whole.file_ids = " ".join(filter(None, names))[:_NAME_MAX]
     if not _is_combined(entry, whole, details):
         if details:
@@ -258,31 +218,41 @@ def _read_transfers(entry: _Element, account: str, position: int) -> Iterator[Ba
         yield whole
 
 
-def _has_reversal_indicator(element: _Element) -> bool:
-    return _text(element, "RvslInd").lower() not in ("", "false", "0")
+def _read_file_id(entry: Record, name: str) -> str:
+    """Return the ID that an entry's batch has, or else the first one that a transfer of the entry has."""
+    texts = (text for detail in entry.children for text in detail.all(f"Refs/{name}"))
+    return _text(entry, f"NtryDtls/Btch/{name}") or _clean(next(texts, ""))
 
 
-def _is_return(detail: _Element) -> bool:
+def _has_reversal_indicator(element: Record) -> bool:
+    return _is_true(_text(element, "RvslInd"))
+
+
+def _is_true(text: str) -> bool:
+    return text.lower() not in ("", "false", "0")
+
+
+def _is_return(detail: Record) -> bool:
     """Return whether a TxDtls has either mark, although ISO 20022 provides RvslInd only for a whole entry."""
-    return detail.find("RtrInf") is not None or _has_reversal_indicator(detail)
+    return detail.has("RtrInf") or _has_reversal_indicator(detail)
 
 
-def _is_combined(entry: _Element, whole: BankStatementEntry, details: list[_Element]) -> bool:
+def _is_combined(entry: Record, whole: BankStatementEntry, details: list[Record]) -> bool:
     """Return whether an entry combines several transfers, even if the bank does not describe all of them."""
-    counts = {(count.text or "").strip().lstrip("0") for count in entry.iterfind("NtryDtls/Btch/NbOfTxs")}
+    counts = {count.strip().lstrip("0") for count in entry.all("NtryDtls/Btch/NbOfTxs")}
     if len(details) > 1 or counts - {"", "1"}:
         return True
     # Charges can make a credit smaller than its only transfer, but nothing makes it larger.
     return whole.is_credit and any(0 < (_part_minor(part, whole) or 0) < whole.amount_minor for part in details)
 
 
-def _part_minor(detail: _Element, whole: BankStatementEntry) -> int | None:
+def _part_minor(detail: Record, whole: BankStatementEntry) -> int | None:
     """Return the amount of one transfer of an entry, or None unless it is stated in the entry's currency."""
-    amounts = (amount for path in _PART_AMOUNTS for amount in detail.iterfind(path))
-    return next((_money(amount)[0] for amount in amounts if amount.get("Ccy") == whole.currency), None)
+    amounts = (amount for path in _PART_AMOUNTS for amount in _amounts(detail, path))
+    return next((_money(text, currency)[0] for text, currency in amounts if currency == whole.currency), None)
 
 
-def _split(whole: BankStatementEntry, details: list[_Element], account: str) -> list[BankStatementEntry]:
+def _split(whole: BankStatementEntry, details: list[Record], account: str) -> list[BankStatementEntry]:
     """Return the transfers that an entry combines, or nothing unless they add up to the entry."""
     parts = []
     for detail in details:
@@ -298,11 +268,11 @@ def _split(whole: BankStatementEntry, details: list[_Element], account: str) -> 
     return parts if total_minor == whole.amount_minor else []
 
 
-def _describe(transfer: BankStatementEntry, detail: _Element, account: str) -> None:
+def _describe(transfer: BankStatementEntry, detail: Record, account: str) -> None:
     """Set the text, the counterparty, the ID and the return mark of a transfer on ``account`` from its TxDtls."""
     transfer.is_return |= _is_return(detail)
     paths = "RmtInf/Strd/CdtrRefInf/Ref", "RmtInf/Ustrd", "RmtInf/Strd/AddtlRmtInf"
-    remittance = _clean(" ".join(line.text or "" for path in paths for line in detail.iterfind(path)))
+    remittance = _clean(" ".join(line for path in paths for line in detail.all(path)))
     transfer.text = (remittance or _text(detail, "AddtlTxInf"))[:_TEXT_MAX]
     party = "RltdPties/Dbtr" if transfer.is_credit else "RltdPties/Cdtr"
     transfer.counterparty = _text(detail, f"{party}/Nm", f"{party}/Pty/Nm")[:_NAME_MAX]
@@ -318,24 +288,33 @@ def _compact(account: str) -> str:
     return account.replace(" ", "").upper()[:_NAME_MAX]
 
 
-def _money(amount: _Element | None) -> tuple[int, str]:
-    """Return an amount in minor units, and its currency."""
-    if amount is None:
+def _amounts(element: Record, path: str) -> Iterator[tuple[str, str]]:
+    """Return the text and the currency of each amount at ``path``."""
+    return zip(element.all(path), element.all(f"{path}@Ccy"), strict=True)
+
+
+def _own_money(element: Record) -> tuple[int, str]:
+    if (amount := next(_amounts(element, "Amt"), None)) is None:
         raise ValueError("the amount (Amt) is missing")
-    text, currency = (amount.text or "").strip(), normalize_currency(amount.get("Ccy", ""))
-    if _DECIMAL.fullmatch(text) and not len(amount):
-        with suppress(ValueError):
-            return parse_amount(Decimal(text), currency), currency
+    return _money(*amount)
+
+
+def _money(text: str, currency: str) -> tuple[int, str]:
+    """Return an amount in minor units, and its currency."""
+    text, currency = text.strip(), normalize_currency(currency)
+    if _DECIMAL.fullmatch(text):
+        with suppress(ValueError, InvalidOperation):
+            return parse_amount(round(Decimal(text), _AMOUNT_PLACES), currency), currency
     raise ValueError(f"{quote(text)} is not a valid amount in {currency}")
 
 
-def _is_credit(element: _Element) -> bool:
+def _is_credit(element: Record) -> bool:
     if (direction := _text(element, "CdtDbtInd")) not in ("CRDT", "DBIT"):
         raise ValueError(f"the direction (CdtDbtInd) is {quote(direction)} instead of CRDT or DBIT")
     return direction == "CRDT"
 
 
-def _date(element: _Element, name: str) -> str:
+def _date(element: Record, name: str) -> str:
     """Return a date as YYYY-MM-DD, or "". The time zone is ignored, because the bank's own day counts."""
     text = _text(element, f"{name}/Dt", f"{name}/DtTm")
     try:
@@ -348,9 +327,12 @@ def _number(text: str) -> int:
     return int(text) if re.fullmatch("[0-9]{1,18}", text) else 0
 
 
-def _text(element: _Element, *paths: str) -> str:
+def _text(element: Record, *paths: str) -> str:
     """Return the text at the first of the ``paths`` that has one, or ""."""
-    return next(filter(None, (_clean(element.findtext(path, "")) for path in paths)), "")
+    for path in paths:
+        if (texts := element.all(path)) and (text := _clean(texts[0])):
+            return text
+    return ""
 
 
 def _clean(text: str) -> str:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from nodes.core.closed_loop.batches import PASSING_REASONS, account_of
 from nodes.core.models import Decision, Record
 
-ENTRIES_MAX = 5000
+ENTRIES_MAX = 50_000
 """The most entries in one upload."""
 DEBIT_TEXT_DAYS = 90
 """The days after its booking for which a debit keeps its text, so that staff can explain its month."""

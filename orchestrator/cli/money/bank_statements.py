@@ -132,7 +132,8 @@ def _read_query(
     if difference_minor is not None and reason is not None:
         correction = StatementCorrection(difference_minor=difference_minor, reason=reason)
     try:
-        statement = read_upload((str(file), file.read_bytes()) for file in files)
+        # A pipe cannot be read twice.
+        statement = read_upload((str(file), file if file.is_file() else file.read_bytes()) for file in files)
     except ValueError as error:
         raise click.ClickException(f"nothing was imported: {error}") from None
     return PreviewStatementRequest(statement=statement, correction=correction)

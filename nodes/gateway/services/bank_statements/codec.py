@@ -50,7 +50,7 @@ def parse_statement(message: pb.BankStatement, settings: RegistryChange | None, 
     check_field(
         "statement.entries",
         len(message.entries) <= ENTRIES_MAX,
-        f"must be at most {ENTRIES_MAX}: import fewer days at a time",
+        f"must be at most {ENTRIES_MAX:,}: import fewer days at a time",
     )
     entries = [_parse_entry(entry, f"statement.entries[{index}]") for index, entry in enumerate(message.entries)]
     if is_stored and not message.parts:

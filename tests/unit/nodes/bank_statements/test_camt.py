@@ -1,11 +1,11 @@
 """A camt.053 or camt.052 file yields exactly the transfers and balances that the bank booked, or an error."""
 
+import re
 import tracemalloc
 
 import pytest
 
 from interbank.v1.bank_statement_pb2 import BankStatement, BankStatementEntry
-from nodes.bank_statements.camt import FILE_BYTES_MAX
 from nodes.bank_statements.transfers import fingerprint
 from nodes.bank_statements.upload import read_upload
 from nodes.core.closed_loop.top_up import find_references, reference_of
@@ -74,6 +74,9 @@ def test_every_version_yields_the_same_transfer(version, status, day, amount, pa
         (entry(detail("<![CDATA[<!DOCTYPE a>]]>")), "text", "<!DOCTYPE a>"),
         (entry().replace("EUR", "CHF"), "currency", "CHF"),
         (entry(amount=" 1.50000 "), "amount_minor", 150),
+        (entry(amount="100.0000000000005"), "amount_minor", 10000),
+        (entry(amount="99.9899999999999"), "amount_minor", 9999),
+        (entry(detail("a &amp; b&#252;")), "text", "a & bü"),
         (entry(amount=".5"), "amount_minor", 50),
         (entry(amount="1<!-- -->0"), "amount_minor", 1000),
         (entry(detail("", tag("AmtDtls/InstdAmt", money("30", currency="USD")))), "amount_minor", 2500),
@@ -196,20 +199,20 @@ def declaring(name: str, codec: str, *entries: str) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("name", "codec"), [("UTF-16", "utf-8"), ("ISO-8859-1", "utf-8-sig"), ("UTF-8", "utf-16")]
+    ("name", "codec"),
+    [("UTF-16", "utf-16le"), ("UTF-16", "utf-16be"), ("ISO-8859-1", "utf-8-sig"), ("UTF-8", "utf-16")],
 )
-def test_a_usual_declaration_that_the_bytes_disprove_is_ignored(name, codec):
+def test_a_byte_order_mark_is_optional_and_overrides_the_declaration(name, codec):
     assert read_bank_statement(declaring(name, codec, entry(detail("Grüße")))).entries[0].text == "Grüße"
 
 
 LAUGHS = "".join(f'<!ENTITY e{level + 1} "{f"&e{level};" * 10}">' for level in range(9))
 EXTERNAL = file_of(entry(detail("&e;")), prolog='<!DOCTYPE Document [<!ENTITY e SYSTEM "file:///etc/passwd">]>')
 REFUSED = {
-    "empty": (b"", "not well-formed"),
-    "CSV": (b'"Buchungstag";"Betrag"\r\n', "a CSV file"),
-    "MT940": (b"\r\n:20:STARTUMSE\r\n:25:37040044/0532013000\r\n:60F:C260302EUR0,00", "MT940"),
-    "MT940 in an envelope": (b"{1:F01BANK}{4:\n:20:1\n:25:2\n", "MT940"),
-    "PDF": (b"%PDF-1.7\n\xe2\xe3", "a PDF"),
+    "empty": (b"", "is empty"),
+    "CSV": (b'"Buchungstag";"Betrag"\r\n', "not XML.* camt.053"),
+    "MT940": (b"\r\n:20:STARTUMSE\r\n:25:37040044/0532013000\r\n:60F:C260302EUR0,00", "not XML"),
+    "PDF": (b"%PDF-1.7\n\xe2\xe3", "not XML"),
     "truncated": (file_of(entry())[:-20], "not well-formed"),
     "other XML": (b"<html/>", "not a bank statement"),
     "notification": (file_of(entry(), name="camt.054.001.08"), "a camt.054"),
@@ -219,34 +222,33 @@ REFUSED = {
     "external entity": (EXTERNAL, "DOCTYPE"),
     "external entity in UTF-16": (EXTERNAL.decode().encode("utf-16"), "DOCTYPE"),
     "external DTD": (file_of(prolog='<!DOCTYPE Document SYSTEM "http://localhost:1/a.dtd">'), "DOCTYPE"),
-    "entity bomb": (file_of("&e9;", prolog=f'<!DOCTYPE Document [<!ENTITY e0 "ha">{LAUGHS}]>'), "DOCTYPE|formed"),
-    "deep": (file_of("<a>" * 5000 + "</a>" * 5000), "not well-formed"),
-    "many elements": (file_of("<a/>" * 1_000_000), "too large"),
-    "many elements with texts": (file_of("<a/>b" * 500_000), "too large"),
-    "many attributes": (file_of('<a b="" c=""></a>' * 200_000), "too large"),
-    "many elements in UTF-16": (declaring("UTF-16", "utf-16", "<a/>" * 500_000), "too large"),
+    "entity bomb": (file_of("&e9;", prolog=f'<!DOCTYPE Document [<!ENTITY e0 "ha">{LAUGHS}]>'), "DOCTYPE"),
+    "undeclared entity": (file_of(entry(detail("&e;"))), "not well-formed"),
+    "unbound prefix": (file_of(entry("<x:RvslInd>true</x:RvslInd>")), "not well-formed"),
+    "deep": (file_of("<a>" * 300_000 + "</a>" * 300_000), "not well-formed|too many"),
+    "many elements": (file_of("<a/>" * 300_000), "too many XML elements"),
+    "many elements in UTF-16": (declaring("UTF-16", "utf-16", "<a/>" * 300_000), "too many XML elements"),
     "DOCTYPE of a broken file": (b"<!DOCTYPE a [<!ELEMENT a (b|c)>]><a", "DOCTYPE"),
-    "DOCTYPE after a long comment": (f"<!--{' ' * 70_000}--><!DOCTYPE a><a".encode(), "not a bank statement"),
-    **{
-        f"{name[:9]} in {codec}": (declaring(name, codec, entry()), "save it as UTF-8")
-        for name, codec in [
-            *(("UTF-7", codec) for codec in ("ascii", "utf-8-sig", "utf-16", "utf-16le")),
-            *(("UTF-32", codec) for codec in ("utf-32", "utf-32le", "utf-32be")),
-            *((name, "ascii") for name in ("IBM037", "ISO-2022-JP", "HZ", "JAVA", "UTF-16LE")),
-            ("IBM037", "cp037"),
-            ("UTF-8", "utf-32"),
-        ]
-    },
-    "UTF-7 after much space": (b" " * 999 + declaring("UTF-7", "ascii", entry()), "save it as UTF-8"),
+    "DOCTYPE after a long comment": (f"<!--{' ' * 70_000}--><!DOCTYPE a><a".encode(), "DOCTYPE"),
+    "DOCTYPE in UTF-16 without a mark": (
+        f'<?xml version="1.0" encoding="UTF-16"?>{EXTERNAL.decode()}'.encode("utf-16be"),
+        "DOCTYPE",
+    ),
+    "DOCTYPE in UTF-7": (b'<?xml version="1.0" encoding="UTF-7"?>+ADw-!DOCTYPE a+AD4-<a/>', "DOCTYPE|unknown enc"),
+    "Latin-1 declared as UTF-8": (declaring("UTF-8", "latin-1", "\n\n", entry(detail("ü"))), "line 3 .* encoding"),
+    "undeclared Latin-1": (b"\n" + file_of(entry(detail("ü"))).decode().encode("latin-1"), "line 2 .* encoding"),
+    "UTF-8 declared as UTF-16": (declaring("utf-16", "utf-8", entry()), "line 1 .* encoding"),
+    "unknown encoding": (declaring("Klingon", "utf-8", entry()), "unknown encoding"),
     "no direction": (file_of(entry(), entry(direction="")), "entry 2 of statement 1, the direction"),
     "no status": (file_of(entry(status="")), "status"),
     "no date": (file_of(entry(day="")), "booking date"),
     "undated balance": (document(statement(balance("CLBD", "1", ""))), "date .* is missing"),
+    "amount with an element": (file_of(entry(amount="1<a/>0")), "amount"),
     "impossible date": (file_of(entry(day=tag("Dt", "2026-02-30"))), "not a valid date"),
     "unknown currency": (file_of(entry().replace("EUR", "EURO")), "ISO 4217"),
     **{
         f"amount {amount[:9]}": (file_of(entry(amount=amount)), "not a valid amount")
-        for amount in ("", "-5", "1e3", "NaN", "1.005", "1,000", "1_0", "\u0665", "1<a/>0", "9" * 5000)
+        for amount in ("", "-5", "1e3", "NaN", "1.005", "1.00001", "1,000", "1_0", "\u0665", "9" * 5000)
     },
 }
 
@@ -268,9 +270,25 @@ def test_a_text_of_very_many_words_needs_little_memory():
         tracemalloc.stop()
 
 
-def test_a_huge_file_is_refused():
-    with pytest.raises(ValueError, match="too large"):
-        read_bank_statement(file_of(entry()).ljust(FILE_BYTES_MAX + 1))
+@pytest.mark.parametrize(
+    ("content", "days"),
+    [
+        (entry() + entry(day=tag("Dt", "2026-03-04")), ("2026-03-02", "2026-03-04")),
+        (tag("CreDtTm", "2026-03-06T01:00:00") + tag("FrToDt/ToDtTm", "2026-03-05T23:59:59"), ("2026-03-05",) * 2),
+        (tag("CreDtTm", "2026-03-06T01:00:00"), ("2026-03-06",) * 2),
+    ],
+)
+def test_balances_without_a_date_take_the_days_of_their_statement(content, days):
+    file = document(statement(balance("CLBD", "100.0000000000005", ""), balance("PRCD", "50", ""), content))
+    [part] = read_bank_statement(file).parts
+    assert (part.opening_balance_minor, part.closing_balance_minor) == (5000, 10000)
+    assert (part.opening_date, part.closing_date, part.previous_closing_date) == (*days, "")
+
+
+def test_a_prefix_for_the_namespace_changes_nothing():
+    plain = file_of(entry(detail(ANNA)))
+    prefixed = re.sub(rb"<(/?)", rb"<\1ns2:", plain).replace(b"xmlns", b"xmlns:ns2")
+    assert read_bank_statement(prefixed) == read_bank_statement(plain)
 
 
 def test_a_debit_and_a_return_say_which_order_and_whose_account_they_concern():

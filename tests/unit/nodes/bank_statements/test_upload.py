@@ -8,16 +8,17 @@ from itertools import permutations
 import pytest
 
 from interbank.v1.bank_statement_pb2 import StatementPart
-from nodes.bank_statements.camt import FILE_BYTES_MAX, PARTS_MAX
+from nodes.bank_statements.archives import PARTS_MAX, UPLOAD_BYTES_MAX
 from nodes.bank_statements.transfers import describe_state, fingerprint, parse_difference
 from nodes.bank_statements.upload import read_upload
-from nodes.core.closed_loop.bank_transfers import State
+from nodes.core.closed_loop.bank_transfers import ENTRIES_MAX, State
 from nodes.core.models import Reason
 from tests.support.camt import (
     REPORT,
     balance,
     balanced,
     booking,
+    detail,
     document,
     entry,
     file_of,
@@ -44,8 +45,8 @@ def outline(*files: bytes) -> list[tuple[int, int, int]]:
     ]
 
 
-def page(number: int, *content: str) -> bytes:
-    return document(statement(tag("Id", "S1"), tag("StmtPgntn/PgNb", str(number)), *content))
+def page(number: int, *content: str, name: str = "S1") -> bytes:
+    return document(statement(tag("Id", name), tag("StmtPgntn/PgNb", str(number)), *content))
 
 
 def interim(opening: str, closing: str, *entries: str) -> bytes:
@@ -65,6 +66,19 @@ ORDERS = {
     "numbered pages with equal entries": (
         [page(1, balance("OPBD", "0", MON), ANNA), page(2, ANNA), page(3, balance("CLBD", "60", MON), ANNA)],
         [(0, 3, 60)],
+    ),
+    "pages of two days with IDs of their own": (
+        [
+            page(1, balance("OPBD", "0", MON), ANNA, name="a"),
+            page(2, balance("CLBD", "15", MON), FEE, name="b"),
+            page(1, balance("OPBD", "15", WED), BEN, name="c"),
+            page(2, balance("CLBD", "75", WED), BEN, name="d"),
+        ],
+        [(0, 2, 15), (15, 2, 75)],
+    ),
+    "a second page after a whole statement": (
+        [MONDAY, page(2, balance("CLBD", "85", WED), BEN)],
+        [(10, 2, 25), (0, 1, 85)],
     ),
     "a missing page": (
         [page(1, balance("OPBD", "0", MON), ANNA), page(3, balance("CLBD", "60", MON), ANNA)],
@@ -130,25 +144,27 @@ def patched(archive: bytes, offset: int, layout: str, value: int) -> bytes:
     return bytes(changed)
 
 
-def huge() -> bytes:
-    return zip_of({"big.xml": MONDAY.ljust(5 * FILE_BYTES_MAX)})
+def claiming(size_bytes: int) -> bytes:
+    return patched(zip_of({"big.xml": MONDAY.ljust(30_000_000)}), 24, "<I", size_bytes)
 
 
 REFUSED = {
     "one bad file": (lambda: zip_of({"a.xml": MONDAY, "b.xml": WEDNESDAY[:-9]}), "file1/b.xml: .*well-formed"),
-    "a PDF beside": (lambda: zip_of({"a.xml": MONDAY, "b.pdf": b"%PDF-1.4"}), "file1/b.pdf: .*PDF"),
+    "a PDF beside": (lambda: zip_of({"a.xml": MONDAY, "b.pdf": b"%PDF-1.4"}), "file1/b.pdf: .*not XML"),
     "another account": (lambda: zip_of({"b.xml": MONDAY.replace(b"DE89", b"DE90")}), "accounts.*file1/b.xml"),
     "nested": (lambda: zip_of({"in.zip": zip_of({"a.xml": MONDAY})}), "file1/in.zip: .*another one"),
     "encrypted": (lambda: patched(zip_of({"a.xml": MONDAY}), 8, "<H", 1), "file1/a.xml: .*encrypted"),
     "bzip2": (lambda: zip_of({"a.xml": MONDAY}, zipfile.ZIP_BZIP2), "file1/a.xml: .*method"),
     "truncated": (lambda: zip_of({"a.xml": MONDAY})[:-30], "file1: .*damaged"),
     "empty": (lambda: zip_of({}), "file1: .*empty"),
-    "workbook": (lambda: zip_of({"[Content_Types].xml": b"<a/>"}), "file1: .*Excel"),
-    "one huge file": (huge, "file1/big.xml: .*too large"),
-    "a false size": (lambda: patched(huge(), 24, "<I", len(MONDAY)), "file1/big.xml: .*damaged"),
-    "large together": (lambda: zip_of({str(n): MONDAY.ljust(9_000_000) for n in range(9)}), "file1/5: .*together"),
+    "workbook": (lambda: zip_of({"[Content_Types].xml": b"<a/>"}), "file1/.*not a bank statement"),
+    "one huge file": (lambda: claiming(10 * UPLOAD_BYTES_MAX), "file1/big.xml: .*150 MB"),
+    "a false size": (lambda: claiming(len(MONDAY)), "file1/big.xml: .*damaged"),
+    "large together": (lambda: claiming(UPLOAD_BYTES_MAX), "file1/big.xml: .*150 MB"),
     "many statements": (lambda: zip_of({str(n): MONDAY for n in range(PARTS_MAX)}), "file1/999: .*more than"),
-    "many entries": (lambda: zip_of({str(n): file_of(*[ANNA] * 2000) for n in range(9)}), "file1/2: .*entries"),
+    "many entries": (lambda: zip_of(dict.fromkeys("0123", file_of(ANNA * 20_000))), "file1/2: .*entries"),
+    "many transfers of one entry": (lambda: file_of(entry(detail("") * (ENTRIES_MAX + 1))), "file1: .*50,000"),
+    "many entries in UTF-16": (lambda: file_of(ANNA * ENTRIES_MAX).decode().encode("utf-16"), "file1: .*50,000"),
     "many members": (lambda: zip_of({f"{n}/": b"" for n in range(4 * PARTS_MAX)}), "file1: .*too many"),
     "a hostile name": (lambda: zip_of({"a" * 5000 + "\x1b[2J": b""}), r"^\.\.\.a{80,99}\\x1b\[2J: "),
 }
@@ -162,9 +178,22 @@ def test_a_bad_zip_file_is_refused_by_name_and_with_little_memory(case):
     try:
         with pytest.raises(ValueError, match=message):
             read(MONDAY, content)
-        assert tracemalloc.get_traced_memory()[1] < 4 * FILE_BYTES_MAX
+        assert tracemalloc.get_traced_memory()[1] < 5_000_000
     finally:
         tracemalloc.stop()
+
+
+def test_entries_that_the_quick_count_misses_are_counted_too(monkeypatch):
+    monkeypatch.setattr("nodes.bank_statements.upload.ENTRIES_MAX", 3)
+    assert len(read(MONDAY, WEDNESDAY).entries) == 3
+    with pytest.raises(ValueError, match=r"file1: .*entries"):
+        read(MONDAY, WEEK.replace(b"</Ntry>", b"</Ntry >").replace(b"</TxDtls>", b"</TxDtls >"))
+
+
+def test_a_file_may_be_a_path_or_a_stream(tmp_path):
+    (path := tmp_path / "week.zip").write_bytes(zip_of({"a": WEEK}))
+    with path.open("rb") as stream:
+        assert read(path) == read(stream) == read(path.read_bytes())
 
 
 def test_damage_to_any_byte_of_a_zip_file_is_refused_or_harmless():
