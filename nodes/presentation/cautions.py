@@ -68,9 +68,8 @@ def warn_of_transfer(state: int, is_credit: bool) -> str:
         return (
             "The real bank has taken back an earlier credit. If the unmatched list has that credit, dismiss both,"
             " and withdraw nothing. Otherwise, if a member was credited for it, look at the member's balance,"
-            " withdraw as much of the amount as is there, and then dismiss this reversal. If her money is in a"
-            " payout that the bank does not have yet, put that back first. If she has left, transfer only what she"
-            " is still owed, and record her payout as paid by hand before the next run. Ask the member for the"
+            " withdraw as much of the amount as is there, and then dismiss this reversal. If she has left, the"
+            " dismissal itself takes the amount back from what she is owed. Ask the member for the"
             " rest, which stays in the shortfall until it is repaid. Dismiss that repayment as your own money, or"
             " withdraw it if it has been credited. If you have sent the recalled money back yourselves, dismiss"
             " only the reversal, and assign any later transfer of that member that is listed."
@@ -83,8 +82,8 @@ def warn_of_dismissals(entries: Iterable[tuple[int, bool]]) -> list[str]:
     kinds, warnings = set(entries), []
     if (State.REVERSAL, False) in kinds:
         warnings.append(
-            "Dismissing a reversal withdraws nothing. If a member was credited with the recalled money, she keeps"
-            " it and can have it paid out, so first withdraw each amount that matters."
+            "Dismissing a reversal withdraws nothing from an account, so first withdraw each amount that matters."
+            " If a member has left, the dismissal takes the amount back from what she is owed."
         )
     if (State.REVERSAL, True) in kinds:
         warnings.append(

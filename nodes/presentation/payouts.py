@@ -22,7 +22,7 @@ LEFT_OUT_TEXTS = {
     LeftOut.NO_IBAN: "There is no IBAN",
     LeftOut.DESTINATION_CHANGED: "The IBAN or its holder has changed since the run was planned",
     LeftOut.REQUEST_ENDED: "The request was withdrawn, voided or answered by another run",
-    LeftOut.OWED_LESS: "The stall is now owed less",
+    LeftOut.OWED_LESS: "Less is owed now than was planned",
     LeftOut.DECLINED: "The withdrawal was declined",
     LeftOut.NOTHING_OWED: "Nothing is owed, or no money is available",
     LeftOut.INACTIVE: "The account is frozen or closed, or its owner is locked or disabled",

@@ -123,6 +123,7 @@ ITEM_KINDS = {
     "paid_by_hand": "Payout recorded as paid",
     "payout_entry": "Payout on the bank account",
     "payout_written_off": "Payout that its wallet no longer covered",
+    "taken_back": "Recalled top-up, taken back from a payout",
     "cash_short": "Cash missing from the drawer",
     "cash_over": "Cash over in the drawer",
     "unsettled_debt": "Debt or claim not yet settled",

@@ -199,11 +199,11 @@ async def take_payouts_back(store: GatewayStore, latest: GatewayStore, at_us: in
     step = _StepBack(at_us, sequence, kept_runs, exposed)
     async for found in _page_payouts(latest):
         page = [it for it in found if not it.run_id or it.run_id in kept_runs]
-        successors = await latest.tables.payouts.load_many({payout.replaced_by for payout in page})
         kept, undone = [], [it for it in found if it.withdrawal_id and it.run_id and it.run_id not in kept_runs]
         for now, matched in zip(page, await _match_decisions(store, page), strict=True):
-            is_replaced = now.replaced_by in successors and successors[now.replaced_by].run_id in kept_runs
-            then = step.take_back(now, await _without_lost_marks(store, matched), is_replaced=is_replaced)
+            successor_id = await _find_kept_successor(latest, matched, kept_runs)
+            payout = replace(await _without_lost_marks(store, matched), replaced_by=successor_id)
+            then = step.take_back(now, payout)
             kept += [then] if then else []
             if now.withdrawal_id and (not then or state_of(then) is PayoutState.PLANNED):
                 undone.append(now)
@@ -215,6 +215,17 @@ async def take_payouts_back(store: GatewayStore, latest: GatewayStore, at_us: in
     for page_of_runs in pages(kept_runs.values(), _PAGE):
         await store.commit(save_payouts(runs=page_of_runs))
     return losers
+
+
+async def _find_kept_successor(latest: GatewayStore, payout: Payout, kept_runs: Container[str]) -> str:
+    """Return the ID of the first payout that has taken over this one's money and is kept, or an empty string."""
+    successor_id = payout.replaced_by
+    while successor_id and (successor := await latest.tables.payouts.load(successor_id)):
+        # The parts into which a recall has divided a payout have no run, and last as long as their withdrawal.
+        if successor.run_id in kept_runs or (not successor.run_id and payout.withdrawal_id):
+            return successor_id
+        successor_id = successor.replaced_by
+    return ""
 
 
 async def _take_destinations_back(store: GatewayStore, latest: GatewayStore, at_us: int) -> list[str]:
@@ -263,16 +274,18 @@ class _StepBack(Struct):
     exposed: Collection[str]
     """The runs for which real money may have left."""
 
-    def take_back(self, now: Payout, payout: Payout, *, is_replaced: bool) -> Payout | None:
-        """Return a payout after the step, or None. ``payout`` is ``now`` with the decisions that are kept."""
-        if is_replaced or now.left_out:
-            return payout if now.run_id or is_replaced or now.created_at_us <= self.at_us else None
-        payout = replace(payout, replaced_by="", pending_resolution=PayoutResolution.NONE)
+    def take_back(self, now: Payout, payout: Payout) -> Payout | None:
+        """Return a payout after the step, or None. ``payout`` is ``now`` with the kept decisions and successor."""
+        if payout.replaced_by or now.left_out:
+            return payout if now.run_id or payout.replaced_by or now.created_at_us <= self.at_us else None
+        payout = replace(payout, pending_resolution=PayoutResolution.NONE)
         is_discarded = bool(now.withdrawal_id and not payout.withdrawal_id)
         is_resolved_later = payout.resolved_at_us > self.at_us or payout.resolved_sequence > self.sequence
         has_deposit = payout.withdrawal_id and state_of(payout) is PayoutState.PUT_BACK
         if has_deposit or (payout.resolution and not is_resolved_later and not is_discarded):
             return payout
+        if now.resolution is PayoutResolution.TAKEN_BACK:  # Its recall's dismissal is undone too.
+            return with_resolution(payout, PayoutResolution.NONE) if payout.withdrawal_id else None
         run = self.runs.get(now.run_id)
         # The money of a payout that was put back may have gone into another file.
         if now.resolution or now.is_in_doubt:

@@ -861,6 +861,9 @@ class ResolveTransferRequest(google.protobuf.message.Message):
     ACTOR_FIELD_NUMBER: builtins.int
     DESPITE_REVERSAL_FIELD_NUMBER: builtins.int
     DISPOSITION_FIELD_NUMBER: builtins.int
+    KEEP_PAYOUTS_FIELD_NUMBER: builtins.int
+    TAKE_BACK_ACCOUNT_FIELD_NUMBER: builtins.int
+    TAKE_BACK_MINOR_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The ID of the transfer. Required."""
     account: builtins.str
@@ -879,6 +882,14 @@ class ResolveTransferRequest(google.protobuf.message.Message):
     """For the dismissal of a credit, why it is not deposited. It replaces the disposition of a dismissed credit.
     A debit can only be marked as a settlement or as another debit, and keeps its state.
     """
+    keep_payouts: builtins.bool
+    """True to dismiss a recall without taking anything back from its member's payouts."""
+    take_back_account: builtins.str
+    """With `take_back_minor`, the account of the leaver from whose owed payouts a recall is taken back, written
+    `user@BANK`. Without these two fields, the gateway finds the account and the amount itself.
+    """
+    take_back_minor: builtins.int
+    """The amount to take back, in minor units. It can exceed neither the recall nor what the leaver is owed."""
     def _unary_response(self) -> ResolveTransferResponse: ...
     def __init__(
         self,
@@ -889,8 +900,11 @@ class ResolveTransferRequest(google.protobuf.message.Message):
         actor: builtins.str = ...,
         despite_reversal: builtins.bool = ...,
         disposition: Global___TransferDisposition.ValueType = ...,
+        keep_payouts: builtins.bool = ...,
+        take_back_account: builtins.str = ...,
+        take_back_minor: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "actor", b"actor", "despite_reversal", b"despite_reversal", "disposition", b"disposition", "id", b"id", "reason", b"reason"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "actor", b"actor", "despite_reversal", b"despite_reversal", "disposition", b"disposition", "id", b"id", "keep_payouts", b"keep_payouts", "reason", b"reason", "take_back_account", b"take_back_account", "take_back_minor", b"take_back_minor"]) -> None: ...
 
 Global___ResolveTransferRequest: typing_extensions.TypeAlias = ResolveTransferRequest
 
@@ -947,6 +961,7 @@ class ResolveTransfersRequest(google.protobuf.message.Message):
     DISPOSITION_FIELD_NUMBER: builtins.int
     REASON_FIELD_NUMBER: builtins.int
     ACTOR_FIELD_NUMBER: builtins.int
+    KEEP_PAYOUTS_FIELD_NUMBER: builtins.int
     disposition: Global___TransferDisposition.ValueType
     """For a dismissal, why the credits are not deposited. It is required if there is a credit in the cluster's currency
     that is no reversal, has not been reversed and concerns no payout, and it applies only to such credits.
@@ -957,6 +972,8 @@ class ResolveTransfersRequest(google.protobuf.message.Message):
     """The user name of the person who resolves the transfers. It is required with the operator's certificate. In a
     call with a session token, it is ignored and the token's user is recorded instead.
     """
+    keep_payouts: builtins.bool
+    """True to dismiss the recalls without taking anything back from their members' payouts."""
     @property
     def transfers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ChosenTransfer]:
         """From 1 to 10,000 different entries. Either all of them have an account, or none."""
@@ -969,8 +986,9 @@ class ResolveTransfersRequest(google.protobuf.message.Message):
         disposition: Global___TransferDisposition.ValueType = ...,
         reason: builtins.str = ...,
         actor: builtins.str = ...,
+        keep_payouts: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "disposition", b"disposition", "reason", b"reason", "transfers", b"transfers"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "disposition", b"disposition", "keep_payouts", b"keep_payouts", "reason", b"reason", "transfers", b"transfers"]) -> None: ...
 
 Global___ResolveTransfersRequest: typing_extensions.TypeAlias = ResolveTransfersRequest
 

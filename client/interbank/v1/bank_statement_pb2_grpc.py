@@ -110,6 +110,9 @@ class BankStatementServiceServicer(object):
     def ResolveTransfer(self, request, context):
         """Credits an unmatched transfer to an account, or dismisses it, or says whether a debit is a settlement.
 
+        Dismissing the recall of a leaver's top-up takes its amount back from what she is owed, as far as that suffices.
+        It is refused with the reason `RECALL_IN_PAYOUT` if the money may be in a run, or if the amount is uncertain.
+
         Errors:
 
         - `NOT_FOUND`: no such transfer is recorded.

@@ -187,6 +187,9 @@ class BankStatementServiceStub(typing.Generic[_BankStatementServicePreviewStatem
     ResolveTransfer: _BankStatementServiceResolveTransferType
     """Credits an unmatched transfer to an account, or dismisses it, or says whether a debit is a settlement.
 
+    Dismissing the recall of a leaver's top-up takes its amount back from what she is owed, as far as that suffices.
+    It is refused with the reason `RECALL_IN_PAYOUT` if the money may be in a run, or if the amount is uncertain.
+
     Errors:
 
     - `NOT_FOUND`: no such transfer is recorded.
@@ -285,6 +288,9 @@ class BankStatementServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.bank_statement_pb2.ResolveTransferResponse, collections.abc.Awaitable[interbank.v1.bank_statement_pb2.ResolveTransferResponse]]:
         """Credits an unmatched transfer to an account, or dismisses it, or says whether a debit is a settlement.
+
+        Dismissing the recall of a leaver's top-up takes its amount back from what she is owed, as far as that suffices.
+        It is refused with the reason `RECALL_IN_PAYOUT` if the money may be in a run, or if the amount is uncertain.
 
         Errors:
 

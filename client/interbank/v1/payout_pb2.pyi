@@ -67,9 +67,11 @@ class _PayoutStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._En
     PAYOUT_STATE_PAID_BY_HAND: _PayoutState.ValueType  # 8
     """Staff have paid it in another way."""
     PAYOUT_STATE_REPLACED: _PayoutState.ValueType  # 9
-    """A payout of a later run has taken it over."""
+    """A payout of a later run has taken it over, or a recall has divided it into what is taken back and the rest."""
     PAYOUT_STATE_IN_DOUBT: _PayoutState.ValueType  # 10
     """A recovery has lost or discarded its records, and staff must say whether it was paid."""
+    PAYOUT_STATE_TAKEN_BACK: _PayoutState.ValueType  # 11
+    """It is no longer owed, because the real bank has recalled the top-up from which it came."""
 
 class PayoutState(_PayoutState, metaclass=_PayoutStateEnumTypeWrapper):
     """What has become of a payout."""
@@ -92,9 +94,11 @@ PAYOUT_STATE_PUT_BACK: PayoutState.ValueType  # 7
 PAYOUT_STATE_PAID_BY_HAND: PayoutState.ValueType  # 8
 """Staff have paid it in another way."""
 PAYOUT_STATE_REPLACED: PayoutState.ValueType  # 9
-"""A payout of a later run has taken it over."""
+"""A payout of a later run has taken it over, or a recall has divided it into what is taken back and the rest."""
 PAYOUT_STATE_IN_DOUBT: PayoutState.ValueType  # 10
 """A recovery has lost or discarded its records, and staff must say whether it was paid."""
+PAYOUT_STATE_TAKEN_BACK: PayoutState.ValueType  # 11
+"""It is no longer owed, because the real bank has recalled the top-up from which it came."""
 Global___PayoutState: typing_extensions.TypeAlias = PayoutState
 
 class _PayoutNote:
@@ -166,7 +170,7 @@ class _PayoutLeftOutEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     PAYOUT_LEFT_OUT_REQUEST_ENDED: _PayoutLeftOut.ValueType  # 3
     """The member's request was withdrawn, voided or answered by another run."""
     PAYOUT_LEFT_OUT_OWED_LESS: _PayoutLeftOut.ValueType  # 4
-    """The stall is now owed less than was planned."""
+    """The stall or the leaver is now owed less than was planned."""
     PAYOUT_LEFT_OUT_DECLINED: _PayoutLeftOut.ValueType  # 5
     """Its bank has declined the withdrawal."""
     PAYOUT_LEFT_OUT_NOTHING_OWED: _PayoutLeftOut.ValueType  # 6
@@ -200,7 +204,7 @@ PAYOUT_LEFT_OUT_DESTINATION_CHANGED: PayoutLeftOut.ValueType  # 2
 PAYOUT_LEFT_OUT_REQUEST_ENDED: PayoutLeftOut.ValueType  # 3
 """The member's request was withdrawn, voided or answered by another run."""
 PAYOUT_LEFT_OUT_OWED_LESS: PayoutLeftOut.ValueType  # 4
-"""The stall is now owed less than was planned."""
+"""The stall or the leaver is now owed less than was planned."""
 PAYOUT_LEFT_OUT_DECLINED: PayoutLeftOut.ValueType  # 5
 """Its bank has declined the withdrawal."""
 PAYOUT_LEFT_OUT_NOTHING_OWED: PayoutLeftOut.ValueType  # 6
@@ -241,6 +245,8 @@ class _PayoutResolutionEnumTypeWrapper(google.protobuf.internal.enum_type_wrappe
     """The bank has not paid a payout that was in doubt."""
     PAYOUT_RESOLUTION_OWED_AGAIN: _PayoutResolution.ValueType  # 5
     """The payout was to be put back, but its account is closed. A request cannot have this value."""
+    PAYOUT_RESOLUTION_TAKEN_BACK: _PayoutResolution.ValueType  # 6
+    """The dismissal of a recall has taken it back. A request cannot have this value."""
 
 class PayoutResolution(_PayoutResolution, metaclass=_PayoutResolutionEnumTypeWrapper):
     """What staff have decided about a payout."""
@@ -257,6 +263,8 @@ PAYOUT_RESOLUTION_BANK_DID_NOT_PAY: PayoutResolution.ValueType  # 4
 """The bank has not paid a payout that was in doubt."""
 PAYOUT_RESOLUTION_OWED_AGAIN: PayoutResolution.ValueType  # 5
 """The payout was to be put back, but its account is closed. A request cannot have this value."""
+PAYOUT_RESOLUTION_TAKEN_BACK: PayoutResolution.ValueType  # 6
+"""The dismissal of a recall has taken it back. A request cannot have this value."""
 Global___PayoutResolution: typing_extensions.TypeAlias = PayoutResolution
 
 class _PayoutRunState:

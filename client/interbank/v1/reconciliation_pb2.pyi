@@ -168,6 +168,8 @@ class _ReconciliationItemKindEnumTypeWrapper(google.protobuf.internal.enum_type_
     """The debit or the return of payouts. Among the other debits, it is what differs from those payouts, such as a fee."""
     RECONCILIATION_ITEM_KIND_PAYOUT_WRITTEN_OFF: _ReconciliationItemKind.ValueType  # 26
     """The part of a payout that was paid, but that `account` could no longer cover after a step back."""
+    RECONCILIATION_ITEM_KIND_TAKEN_BACK: _ReconciliationItemKind.ValueType  # 40
+    """A recalled top-up that was taken back from what the owner of `account` was owed."""
     RECONCILIATION_ITEM_KIND_CASH_SHORT: _ReconciliationItemKind.ValueType  # 27
     """Cash that was missing from the drawer of the cashier `account`, and has been written off."""
     RECONCILIATION_ITEM_KIND_CASH_OVER: _ReconciliationItemKind.ValueType  # 28
@@ -235,6 +237,8 @@ RECONCILIATION_ITEM_KIND_PAYOUT_ENTRY: ReconciliationItemKind.ValueType  # 25
 """The debit or the return of payouts. Among the other debits, it is what differs from those payouts, such as a fee."""
 RECONCILIATION_ITEM_KIND_PAYOUT_WRITTEN_OFF: ReconciliationItemKind.ValueType  # 26
 """The part of a payout that was paid, but that `account` could no longer cover after a step back."""
+RECONCILIATION_ITEM_KIND_TAKEN_BACK: ReconciliationItemKind.ValueType  # 40
+"""A recalled top-up that was taken back from what the owner of `account` was owed."""
 RECONCILIATION_ITEM_KIND_CASH_SHORT: ReconciliationItemKind.ValueType  # 27
 """Cash that was missing from the drawer of the cashier `account`, and has been written off."""
 RECONCILIATION_ITEM_KIND_CASH_OVER: ReconciliationItemKind.ValueType  # 28

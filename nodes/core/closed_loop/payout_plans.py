@@ -109,10 +109,12 @@ def find_obstacle(run: PayoutRun, payout: Payout, payee: Payee, started_runs: Co
         if (other.bank, other.replaces) == (payout.bank, payout.replaces)
     )
     is_in_doubt = any(it.bank == payout.bank and keeps_out_of_runs(it) for it in payee.payouts)
+    is_divided = any(it.replaces == payout.replaces and not it.run_id for it in payee.payouts)
     obstacles = (
         (is_in_doubt, LeftOut.IN_DOUBT),
         (not payout.replaces and user.merchant and user.merchant.is_cashier, LeftOut.CASHIER),
         (is_request and not user.is_enabled, LeftOut.INACTIVE),
+        (payout.replaces and is_divided, LeftOut.OWED_LESS),
         (has_rival or (payout.replaces and payout.replaces not in owed), LeftOut.IN_ANOTHER_RUN),
         (is_request and not now.requested_at_us, LeftOut.REQUEST_ENDED),
         ((now.iban, now.holder) != (payout.iban, payout.holder), LeftOut.DESTINATION_CHANGED),

@@ -131,7 +131,8 @@ def with_withdrawal(payout: Payout, withdrawal: Decision | None) -> Payout:
         withdrawal_id=format_payment_id(withdrawal.transaction.payment_id),
         withdrawn_sequence=withdrawal.sequence,
         withdrawn_at_us=withdrawal.decided_at_us,
-        shortfall_minor=payout.amount_minor - withdrawal.transaction.amount_minor,
+        # The withdrawal is the larger one if a recall has divided its payout.
+        shortfall_minor=max(0, payout.amount_minor - withdrawal.transaction.amount_minor),
     )
 
 

@@ -149,6 +149,8 @@ class PayoutResolution(IntEnum):
     BANK_DID_NOT_PAY = 4
     OWED_AGAIN = 5
     """It was to be put back, but its account is closed."""
+    TAKEN_BACK = 6
+    """See `nodes.core.closed_loop.recalls`."""
 
 
 class PayoutState(IntEnum):
@@ -164,6 +166,7 @@ class PayoutState(IntEnum):
     PAID_BY_HAND = 8
     REPLACED = 9
     IN_DOUBT = 10
+    TAKEN_BACK = 11
 
 
 UNSETTLED = PayoutState.OWED, PayoutState.OPEN, PayoutState.RETURNED, PayoutState.IN_DOUBT
@@ -194,7 +197,7 @@ class Payout(Record, frozen=True):
     withdrawn_at_us: int = 0
     left_out: LeftOut = LeftOut.NONE
     replaces: str = ""
-    """The owed payout whose withdrawal this one takes over when its run starts."""
+    """The owed payout whose withdrawal this one takes over when its run starts, or of which it is a part."""
     replaced_by: str = ""
     sent_date: str = ""
     sent_entry_id: str = ""
@@ -228,6 +231,7 @@ _RESOLVED_STATES = {
     PayoutResolution.PAID_BY_HAND: PayoutState.PAID_BY_HAND,
     PayoutResolution.BANK_DID_NOT_PAY: PayoutState.PUT_BACK,
     PayoutResolution.OWED_AGAIN: PayoutState.OWED,
+    PayoutResolution.TAKEN_BACK: PayoutState.TAKEN_BACK,
 }
 
 

@@ -17,7 +17,7 @@ release 3.1 recorded before the first statement, so its money is part of the ope
                 OTHER_DEBITS            - booked debits that are no payout or settlement, and the fees of returns
                 CORRECTIONS             corrections that no later statement has filled
                 OTHER_DEPOSITS          - deposits that are neither cash nor bank transfers
-                OTHER_WITHDRAWALS       withdrawals other than cash and payouts + payouts transferred by hand
+                OTHER_WITHDRAWALS       withdrawals other than cash and payouts + payouts sent by hand or recalled
                 CREDITED_WITHOUT_ENTRY  - bank transfers that are credited but not booked
                 CASH_DIFFERENCES        the write-offs of cash that was over in a drawer - those of missing cash
                 OTHER_BANKS             settled debts - settled claims + their transfers - what is in transit

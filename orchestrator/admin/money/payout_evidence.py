@@ -26,6 +26,7 @@ def describe(bank: str, found: pb.GetPayoutEvidenceResponse, currency: str, zone
         lines += _describe_entries(reversals)
         lines.append(
             "Withdraw what was recalled with `cluster account withdraw`, and run `cluster payout dismiss`."
+            " If the member has left, the dismissal takes it back from what she is owed."
         )
     if debits := list_debits(found):
         lines += _describe_entries([*debits, *found.credits])

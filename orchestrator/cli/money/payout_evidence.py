@@ -87,30 +87,62 @@ def check(*, bank: str | None, output: str, folder: ClusterFolder) -> None:
 
 @click.command()
 @click.argument("entry_ids", metavar="ENTRY...", nargs=-1, required=True)
+@click.option(
+    "--take-back",
+    "part",
+    metavar="ACCOUNT=AMOUNT",
+    help="For one entry, take exactly this amount back from what this leaver is owed.",
+)
+@click.option("--keep-payouts", is_flag=True, help="Take nothing back from any payout.")
 @_reason_option
 @by_option
 @output_option
 @folder_option
-def dismiss(*, entry_ids: tuple[str, ...], reason: str, actor: str, output: str, folder: ClusterFolder) -> None:
+def dismiss(
+    *,
+    entry_ids: tuple[str, ...],
+    part: str | None,
+    keep_payouts: bool,
+    reason: str,
+    actor: str,
+    output: str,
+    folder: ClusterFolder,
+) -> None:
     """Dismiss reversals that you have dealt with, so that they no longer stop the payouts.
 
-    Each ENTRY is an ID from `cluster payout check`. No money moves, so first withdraw a recalled top-up from its
-    member with `cluster account withdraw`.
+    Each ENTRY is an ID from `cluster payout check`. First withdraw a recalled top-up from its member with
+    `cluster account withdraw`. If she has left, the dismissal itself takes it back from what she is owed.
 
     \b
     Examples:
       cluster payout dismiss ENTRY --reason "Withdrawn from the member"
+      cluster payout dismiss ENTRY --take-back m4821@UNI=190 --reason "Recalled, less the fee"
     """
     from interbank.deadlines import deadlines
-    from interbank.v1.bank_statement_pb2 import ChosenTransfer, ResolveTransfersRequest
+    from interbank.v1.bank_statement_pb2 import ChosenTransfer, ResolveTransferRequest, ResolveTransfersRequest
+    from nodes.presentation.payout_evidence import parse_part
     from orchestrator.admin.client import connect_gateway
     from orchestrator.admin.registry.users import confirm
     from orchestrator.config.cluster_yaml import load_config
 
+    config = load_config(folder.config)
     chosen = [ChosenTransfer(id=entry_id) for entry_id in dict.fromkeys(entry_ids)]
-    request = ResolveTransfersRequest(transfers=chosen, reason=reason, actor=actor)
-    with connect_gateway(load_config(folder.config)) as gateway:
-        confirm(lambda: gateway.call(request, deadlines.slow_call_s))
+    if part and len(chosen) > 1:
+        raise click.UsageError("--take-back applies to one entry: dismiss the others separately")
+    try:
+        stated = parse_part(part, config.currency) if part else None
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--take-back") from None
+    with connect_gateway(config) as gateway:
+        if stated:
+            one = ResolveTransferRequest(id=chosen[0].id, reason=reason, actor=actor, keep_payouts=keep_payouts)
+            one.take_back_account, one.take_back_minor = stated.account, stated.amount_minor
+            confirm(lambda: gateway.call(one, deadlines.slow_call_s))
+        else:
+            several = ResolveTransfersRequest(
+                transfers=chosen, reason=reason, actor=actor, keep_payouts=keep_payouts
+            )
+            confirm(lambda: gateway.call(several, deadlines.slow_call_s))
     print_result(output, f"dismissed: {len(chosen):,}", dismissed=[entry.id for entry in chosen])
 
 

@@ -170,7 +170,7 @@ class Incidents(History):
         self._note("decision", (listed.entry.booking_date, pb.BankTransferState.Name(listed.state), transfer))
         if not listed.entry.is_credit:
             self._reclaim(transfer)
-            self._cluster.call("ResolveTransfer", id=entry_id, **WHY)
+            self._cluster.call("ResolveTransfer", id=entry_id, keep_payouts=True, **WHY)
         elif model.deposits_of(transfer):
             self._dismiss(entry_id, "DEPOSITED_BY_HAND" if transfer.is_deposited_by_hand else "OWN_MONEY")
         elif transfer.is_sent_back or transfer.is_recalled:

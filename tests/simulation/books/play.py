@@ -425,7 +425,7 @@ class Play(History):
         for entry in self._cluster.call("GetPayoutEvidence", bank=BANK).entries:
             row = self._model.records.rows[entry.id]
             if row.entry.kind == "recall":
-                self._cluster.call("ResolveTransfer", id=entry.id, **WHY)
+                self._cluster.call("ResolveTransfer", id=entry.id, keep_payouts=True, **WHY)
             elif row.entry.kind == "diverted payout":
                 loss_minor = entry.entry.amount_minor
                 self._cluster.call("ResolveDebits", entry_ids=[entry.id], loss_minor=loss_minor, **WHY)

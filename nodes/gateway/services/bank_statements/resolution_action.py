@@ -11,11 +11,10 @@ from interbank.v1.proposal_pb2 import ProposalStep
 from nodes.bank_statements.transfers import DISPOSITIONS, count_and_total
 from nodes.core.closed_loop.bank_transfers import Disposition, State
 from nodes.core.closed_loop.batches import describe_largest, is_final_decline, shorten
-from nodes.core.closed_loop.payout_evidence import may_recall_top_up
-from nodes.core.closed_loop.payouts import UNSETTLED
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
+from nodes.gateway.services.bank_statements.recalls import find_take_backs
 from nodes.gateway.services.bank_statements.resolutions import (
     Choice,
     Request,
@@ -41,8 +40,8 @@ async def _describe_one(request: pb.ResolveTransferRequest, engine: PaymentEngin
     details = [
         *_describe_entry(choice),
         *_describe_effect(choice),
+        *await _describe_take_backs(request, [choice], engine),
         *warn(warn_of_transfer(choice.item.state, choice.transfer.is_credit)),
-        *await _warn_of_unsent_payouts([choice], engine),
         ("Reason", parse_reason(request.reason)),
     ]
     return Description(_name_decision(choice), details)
@@ -93,29 +92,23 @@ def _describe_effect(choice: Choice) -> list[Detail]:
         counts = "counts" if choice.disposition is Disposition.SETTLEMENT else "no longer counts"
         effect = f"No money moves. The debit {counts} as a payment of the debts to other banks."
         return [("Effect", effect), *warn("Check in your online banking whom this debit has paid.")]
-    details = [("Effect", "No money moves, and the entry can never be credited. This cannot be undone.")]
+    details = [("Effect", "No balance changes, and the entry can never be credited. This cannot be undone.")]
     if choice.disposition:
         details.append(("This credit is", DISPOSITIONS[choice.disposition]))
     return details
 
 
-async def _warn_of_unsent_payouts(choices: Sequence[Choice], engine: PaymentEngine) -> list[Detail]:
-    """Name the payouts that may hold recalled money. Their wallets are empty, so nothing else shows it."""
-    accounts = {it.item.account for it in choices if it.item.is_open and may_recall_top_up(it.transfer)} - {""}
-    if not accounts:
+async def _describe_take_backs(request: Request, choices: Sequence[Choice], engine: PaymentEngine) -> list[Detail]:
+    if request.keep_payouts:
+        return [("Payouts", "Nothing is taken back from them, so any recalled money in a payout is paid out.")]
+    sums = (await find_take_backs(engine, request, choices, engine.clock.now_us())).sum_by_account()
+    if not sums:
         return []
-    unsent = await engine.read(lambda state: state.store.tables.payouts.in_states(UNSETTLED))
-    currency = choices[0].transfer.currency
+    currency = next(choice.transfer.currency for choice in choices if not choice.transfer.is_foreign)
     texts = [
-        f"{format_money(it.amount_minor, currency)} for {it.account}" for it in unsent if it.account in accounts
+        f"{format_money(amount_minor, currency)} from {account}" for account, amount_minor in sums.most_common()
     ]
-    if not texts:
-        return []
-    return warn(
-        f"The recalled money may be in a payout that no statement shows as sent: {shorten(texts)}. After this"
-        " dismissal, that payout can be made IN FULL. If the bank does not have it yet, put it back first, and"
-        " withdraw the recalled amount. For a leaver, record a payment by hand before the next run."
-    )
+    return [("Taken back from what leavers are owed", shorten(texts))]
 
 
 async def _describe_several(request: pb.ResolveTransfersRequest, engine: PaymentEngine) -> Description:
@@ -123,7 +116,7 @@ async def _describe_several(request: pb.ResolveTransfersRequest, engine: Payment
     if not (left := [choice for choice in choices if not choice.is_done]):
         raise FailedPrecondition("these entries have already been resolved in this way")
     title, details = _describe_credits(left) if left[0].account else _describe_dismissals(left)
-    details += await _warn_of_unsent_payouts(left, engine)
+    details += await _describe_take_backs(request, left, engine)
     if len(left) < len(choices):
         details.append(("Resolved earlier", f"{len(choices) - len(left):,} of the {len(choices):,} entries"))
     return Description(title, [*details, ("Reason", parse_reason(request.reason))])
@@ -152,7 +145,7 @@ def _describe_dismissals(choices: Sequence[Choice]) -> tuple[str, list[Detail]]:
             recalled[item.entry.currency].append((item.account or "no known account", item.entry.amount_minor))
     for currency, amounts in recalled.items():
         details.append(("Largest recall", describe_largest(amounts, currency)))
-    details.append(("Effect", "No money moves, and the entries can never be credited. This cannot be undone."))
+    details.append(("Effect", "No balance changes, and the entries can never be credited. This cannot be undone."))
     details += warn(*warn_of_dismissals((choice.item.state, choice.transfer.is_credit) for choice in choices))
     return f"Dismiss {len(choices):,} {'entry' if len(choices) == 1 else 'entries'} of the unmatched list", details
 
@@ -171,11 +164,14 @@ def _add_up_by_state(choices: Sequence[Choice]) -> list[Detail]:
 async def _read_premises(request: Request, engine: PaymentEngine, _: Access) -> Premises:
     """Return why each entry that is still to be dismissed is listed. `check_resolution` covers the credits."""
     premises: dict[str, object] = {}
-    for choice in await check_resolution(engine, request):
+    choices = await check_resolution(engine, request)
+    taken = (await find_take_backs(engine, request, choices, engine.clock.now_us())).by_entry
+    for choice in choices:
         if not (choice.account or choice.is_done):
             item, transfer = choice.item, choice.transfer
             name = f"the entry {transfer.id} of {transfer.booking_date}"
-            premises[name] = int(item.state), int(transfer.disposition), item.recalled_account
+            listed = int(item.state), int(transfer.disposition), item.recalled_account
+            premises[name] = (*listed, *taken.get(transfer.id, ()))
     return premises
 
 

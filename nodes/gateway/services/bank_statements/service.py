@@ -49,6 +49,7 @@ from nodes.gateway.services.bank_statements.outcomes import (
     read_outcomes,
 )
 from nodes.gateway.services.bank_statements.payouts import Marks, match_recorded_entries
+from nodes.gateway.services.bank_statements.recalls import TakeBacks, find_take_backs
 from nodes.gateway.services.bank_statements.resolution_action import RESOLVE_TRANSFER, RESOLVE_TRANSFERS
 from nodes.gateway.services.bank_statements.resolutions import (
     Choice,
@@ -206,25 +207,29 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             choices = await check_resolution(self._engine, request)
             if not current_approval.get():
                 refuse_unexplained(choices)
+            now_us = self._engine.clock.now_us()
+            taken = await find_take_backs(self._engine, request, choices, now_us)
             for choice in choices:
-                self._audit_choice(choice, request)
+                self._audit_choice(choice, request, taken)
             if choices[0].account:
                 # This marks what release 3.2 has listed, which a failed attempt could otherwise make look matched.
                 items = await self._record([choice.item for choice in choices])
                 await self._deposit([(choice.transfer, choice.account) for choice in choices], request.actor)
                 return await self._record_outcomes(items)
-            reopened, now_us = await reopen_reversals(self._engine, choices), self._engine.clock.now_us()
+            reopened = await reopen_reversals(self._engine, choices)
             items = [
                 it.item.updated(answer(it.transfer, it.item.state, now_us, it.disposition), it.item.outcome)
                 for it in choices
             ]
-            return await self._record(items, reopened)
+            return await self._record(items, reopened, marks=taken.marks)
 
-    def _audit_choice(self, choice: Choice, request: Request) -> None:
-        about = {"transfer": choice.transfer.id, "account": choice.account}
+    def _audit_choice(self, choice: Choice, request: Request, taken: TakeBacks) -> None:
+        about: dict[str, object] = {"transfer": choice.transfer.id, "account": choice.account}
         about |= {"actor": request.actor, "reason": request.reason}
         if choice.disposition:
             about["disposition"] = choice.disposition.name
+        if choice.transfer.id in taken.by_entry:
+            about["taken_back_from"], about["taken_back_minor"] = taken.by_entry[choice.transfer.id]
         self._audit.record(current_caller(), "assign_transfer" if choice.account else "dismiss_transfer", **about)
 
     async def retry_declined(self, transfers: Sequence[BankTransfer], actor: str, others: Iterable[str]) -> None:

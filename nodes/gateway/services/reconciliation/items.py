@@ -20,7 +20,7 @@ from interbank.v1 import reconciliation_pb2 as pb
 from nodes.core.closed_loop import reconciliation as rules
 from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition
 from nodes.core.closed_loop.batches import account_of
-from nodes.core.closed_loop.payouts import Payout, end_to_end_id
+from nodes.core.closed_loop.payouts import Payout, PayoutResolution, end_to_end_id
 from nodes.core.closed_loop.reconciliation import EntryFacts, FundingFacts, Line, Signs
 from nodes.core.models import Decision
 from nodes.core.settlement import Debt
@@ -272,9 +272,10 @@ async def _list_payout_differences(books: Books, line: Line) -> list[pb.Reconcil
     if line in rules.PAID_BY_HAND or line in rules.PAID_IN_CASH:
         for payout in await books.engine.read(lambda state: state.store.books.list_paid_by_hand(scope)):
             if sign := (rules.PAID_IN_CASH if payout.is_cash else rules.PAID_BY_HAND).get(line):
-                item = _describe_payout(
-                    books, pb.RECONCILIATION_ITEM_KIND_PAID_BY_HAND, payout, payout.resolved_at_us
-                )
+                kind = pb.RECONCILIATION_ITEM_KIND_PAID_BY_HAND
+                if payout.resolution is PayoutResolution.TAKEN_BACK:
+                    kind = pb.RECONCILIATION_ITEM_KIND_TAKEN_BACK
+                item = _describe_payout(books, kind, payout, payout.resolved_at_us)
                 item.amount_minor, item.actor = sign * payout.amount_minor, payout.resolved_by
                 items.append(item)
     return items

@@ -13,10 +13,11 @@ from pydantic import BaseModel, Field
 from interbank import InvalidArgument, NotFound
 from interbank.deadlines import deadlines
 from interbank.money import AMOUNT_MAX, parse_amount
-from interbank.v1 import admin_pb2
+from interbank.v1 import admin_pb2, payout_pb2
 from interbank.v1 import bank_statement_pb2 as pb
 from nodes.bank_statements.transfers import DISPOSITIONS
 from nodes.core.closed_loop.bank_transfers import Disposition
+from nodes.core.closed_loop.payouts import UNSETTLED
 from nodes.core.closed_loop.transfer_resolutions import SEVERAL_MAX
 from nodes.presentation.cautions import CHECK_LISTED_CREDITS, warn_of_dismissals
 from nodes.web.base.forms import errors_in_form
@@ -50,6 +51,7 @@ class _Choice(BaseModel):
 
 class _Confirmation(_Choice):
     shown: str = ""
+    keep_payouts: bool = False
     reason: str = ""
     disposition: int = Field(default=0, ge=0, le=max(DISPOSITIONS))
 
@@ -123,7 +125,9 @@ async def resolve_several(
         if chosen.digest != form.shown:
             return load_page(f"/top-ups/several?{urlencode([*form.as_pairs(), ('changed', 'true')])}")
         disposition = pb.TransferDisposition.ValueType(form.disposition)
-        order = pb.ResolveTransfersRequest(disposition=disposition, reason=form.reason)
+        order = pb.ResolveTransfersRequest(
+            disposition=disposition, reason=form.reason, keep_payouts=form.keep_payouts
+        )
         for transfer in chosen.transfers:
             order.transfers.add(id=transfer.id, account=transfer.entry.account if form.verb == "credit" else "")
         done = await session.call(console, order, deadlines.slow_call_s)
@@ -131,6 +135,19 @@ async def resolve_several(
             context = {"declined": done.declined, "credited": len(order.transfers) - len(done.declined)}
             return page(request, "top_ups_declined.html.j2", 200, **context, **WORDS)
         return load_page("/top-ups")
+
+
+async def _list_unsettled(
+    console: Console, session: Session, transfer: pb.BankTransfer
+) -> list[payout_pb2.Payout]:
+    """Return the payouts that may hold the money of an open recall."""
+    entry = transfer.entry
+    if not (transfer.is_open and entry.is_reversal and entry.account) or entry.is_credit:
+        return []
+    states = map(payout_pb2.PayoutState.ValueType, UNSETTLED)
+    query = payout_pb2.ListPayoutsRequest(user=entry.account.partition("@")[0], states=states)
+    listed = await session.call(console, query)
+    return [payout for payout in listed.payouts if payout.account == entry.account]
 
 
 @router.get("/{transfer_id}")
@@ -158,7 +175,7 @@ async def show_transfer(
             found.Clear()
     owner = (await load_owners(console, session, [account])).get(account)
     context = {"transfer": transfer, "q": q, "found": found, "account": account, "owner": owner}
-    context |= {"recalled": listed.recalled}
+    context |= {"recalled": listed.recalled, "unsettled": await _list_unsettled(console, session, transfer)}
     return page(request, "top_ups_transfer.html.j2", 200, **context, **WORDS)
 
 
@@ -172,6 +189,9 @@ async def resolve_transfer(  # noqa: PLR0913, PLR0917 - the fields of the form
     reason: Annotated[str, Form()] = "",
     despite_reversal: Annotated[bool, Form()] = False,
     disposition: Annotated[int, Form(ge=0, le=max(Disposition))] = 0,
+    keep_payouts: Annotated[bool, Form()] = False,
+    take_back_account: Annotated[str, Form()] = "",
+    take_back: Annotated[str, Form()] = "",
 ) -> Response:
     """Credit a transfer to ``account``, or dismiss or mark it as ``disposition`` says. It is safe to repeat."""
     with errors_in_form(request, "top_ups_answer.html.j2"):
@@ -179,5 +199,12 @@ async def resolve_transfer(  # noqa: PLR0913, PLR0917 - the fields of the form
             id=transfer_id, account=account, reason=reason, despite_reversal=despite_reversal
         )
         order.disposition = pb.TransferDisposition.ValueType(disposition)
+        order.keep_payouts = keep_payouts
+        if take_back.strip():
+            order.take_back_account = take_back_account.strip()
+            try:
+                order.take_back_minor = parse_amount(take_back.strip(), console.config.currency)
+            except ValueError as error:
+                raise InvalidArgument(f"check the amount: {error}") from None
         await session.call(console, order, deadlines.slow_call_s)
         return load_page(f"/top-ups/{transfer_id}")

@@ -21,6 +21,7 @@ from nodes.core.closed_loop.payouts import (
     payout_id_of,
     state_of,
 )
+from nodes.core.closed_loop.recalls import take_back
 from nodes.core.history.step_back import Repair
 from nodes.core.ledger import AccountStatus
 from nodes.core.models import Kind
@@ -311,3 +312,65 @@ def test_a_recovery_with_the_whole_commit_log_changes_no_payout(site):
     site.suffer(gateway="lost")
     site.recover()
     assert states(site, *payouts) == [PayoutState.OPEN, PayoutState.PLANNED]
+
+
+def recall(nodes, claim, amount_minor=80):
+    """Return a claim as a recall has left it, the part that is taken back, and the rest."""
+    save(nodes, *(records := take_back([claim], amount_minor, "reversal", nodes.now_us, "eve")))
+    return records
+
+
+def take_over(nodes, owed, run_id):
+    withdrawal = {name: getattr(owed, name) for name in ("withdrawal_id", "withdrawn_sequence", "withdrawn_at_us")}
+    payout = plan(nodes, "bob", run_id, owed.amount_minor, replaces=owed.id, **withdrawal)
+    save(nodes, replace(owed, replaced_by=payout.id))
+    return payout
+
+
+def owed(site):
+    found = read(site, lambda reader: reader.in_states([PayoutState.OWED]))
+    assert not any(payout.shortfall_minor for payout in found)
+    return sorted(payout.amount_minor for payout in found)
+
+
+def test_a_step_back_keeps_what_was_taken_back_in_time(site):
+    with site.running() as nodes:
+        _, taken, _ = recall(nodes, withdraw(nodes, run_id=""))
+    with thief(site):
+        pass
+    go_back(site)
+    assert (owed(site), states(site, taken)) == ([20], [PayoutState.TAKEN_BACK])
+
+
+@pytest.mark.parametrize("was_in_a_run", [False, True])
+def test_a_step_back_undoes_a_later_recall_and_owes_the_claim_once(site, was_in_a_run):
+    with site.running() as nodes:
+        claim = withdraw(nodes, run_id="")
+    with thief(site) as nodes:
+        if was_in_a_run:
+            claim = with_resolution(take_over(nodes, claim, "run"), PayoutResolution.OWED_AGAIN, nodes.now_us)
+            seal(nodes)
+        recall(nodes, claim)
+    go_back(site)
+    assert (sum(owed(site)), account(site)) == (100, (-100, False))
+
+
+def test_a_step_back_before_her_departure_leaves_only_the_paid_rest_in_doubt(site):
+    with thief(site) as nodes:
+        *_, rest = recall(nodes, withdraw(nodes, run_id=""))
+        paid = take_over(nodes, rest, "run")
+        seal(nodes, **DOWNLOADED)
+    go_back(site)
+    doubts = read(site, lambda reader: reader.in_states([PayoutState.IN_DOUBT]))
+    assert (owed(site), [(it.id, it.amount_minor) for it in doubts]) == ([], [(paid.id, 20)])
+
+
+def test_a_claim_that_a_second_run_has_paid_is_not_owed_again_when_the_first_run_is_dropped(site):
+    with site.running() as nodes:
+        claim = withdraw(nodes, run_id="")
+    with thief(site) as nodes:
+        put_back = with_resolution(take_over(nodes, claim, "first"), PayoutResolution.OWED_AGAIN, nodes.now_us)
+        paid = take_over(nodes, put_back, "second")
+        seal(nodes, "first"), seal(nodes, "second", **DOWNLOADED)
+    go_back(site)
+    assert (owed(site), states(site, paid)) == ([], [PayoutState.IN_DOUBT])

@@ -196,10 +196,12 @@ COMMANDS = {
         "--paid": ("--paid P1", 'payout_ids: "P1"'),
         "--accept-loss": ("--accept-loss 4.50", "loss_minor: 450"),
     }),
-    "payout dismiss": Command("E1 --reason why", "ResolveTransfersRequest", {
+    "payout dismiss": Command("E1 --reason why", "ResolveTransferRequest|ResolveTransfersRequest", {
         **BY,
         **REASON,
         "entry_ids": ("", 'transfers { id: "E1" }'),
+        "--keep-payouts": ("--keep-payouts", "keep_payouts: true"),
+        "--take-back": ("--take-back anna@UNI=1.90", 'take_back_account: "anna@UNI" take_back_minor: 190'),
     }),
     "reconcile": Command("UNI --correct --reason why --yes", "ReconcileRequest", {
         **BY,
@@ -318,14 +320,15 @@ def send(tmp_path, monkeypatch):
     monkeypatch.setattr(users, "is_running", lambda _: True)
 
     def run(name, arguments):
-        wanted, texts = COMMANDS[name].request.split(), []
+        wanted, texts = COMMANDS[name].request.replace("|", " ").split(), []
+        last = COMMANDS[name].request.split()[-1].split("|")
 
         def call(connection, _, request, **__):
             is_preview = isinstance(request, bank_pb2.ReconcileRequest) and not request.correct
             if type(request).__name__ in wanted and not is_preview:
                 text = text_format.MessageToString(request, as_one_line=True, as_utf8=True)
                 texts.append(f"{connection._peer_name} {text}")
-                if type(request).__name__ == wanted[-1]:
+                if type(request).__name__ in last:
                     raise Sent
             return respond(request)
 

@@ -1,7 +1,6 @@
 """What the statements show stops a payment that cannot be undone, and staff can resolve each kind of it."""
 
 import asyncio
-from datetime import date, timedelta
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock
 from uuid import uuid4
@@ -10,177 +9,30 @@ import pytest
 from lxml import html
 from msgspec.structs import replace
 
-from interbank.v1 import bank_statement_pb2, proposal_pb2
 from interbank.v1 import payout_pb2 as pb
-from nodes.bank_statements.transfers import request_import
-from nodes.common.clock import clock
-from nodes.core.closed_loop.payout_evidence import day_of
 from nodes.core.closed_loop.payouts import (
-    DestinationSource,
     Payout,
-    PayoutDestination,
-    PayoutResolution,
-    PayoutRun,
     PayoutState,
     end_to_end_id,
-    first_payment_id,
     message_id_of,
     new_payout_id,
-    state_of,
 )
 from nodes.core.models import Kind
-from nodes.core.users.webhooks import Truncation
-from nodes.gateway.services.bulk_funding.funder import Funder
-from nodes.gateway.services.payouts.freezes import status_change
 from nodes.recovery.bank_transfers import mark_outdated_accounts
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
-from nodes.storage.gateway_tables import save_payouts, save_truncations
+from nodes.storage.gateway_tables import save_payouts
 from nodes.web.base.pages import load_templates
 from nodes.web.staff.money.payouts import show_run
 from nodes.web.staff.oversight.proposals import show_proposal
 from tests.support.every_kind import new_id
-from tests.support.gateway.bank_statements import give_iban, statement_of, transfer
 from tests.support.gateway.desk import DEPOSIT
 from tests.support.gateway.desk import desk as desk
-from tests.support.gateway.engine import OPERATOR
-from tests.support.gateway.funding import OPENING_MINOR, LedgerConnection
+from tests.support.gateway.funding import OPENING_MINOR
+from tests.support.gateway.treasury import CANCELLED, DONE, IBANS, REFUSED, STOPPED, WHY, reason_of
+from tests.support.gateway.treasury import treasury as treasury
 from tests.support.timing import until
 
-IBANS = {"alice": "DE02120300000000202051", "bob": "DE02500105170137075030"}
 LOST_RUN, LOST_PAYOUT = message_id_of("a" * 24), end_to_end_id("b" * 24)
-WHY = {"actor": "root", "reason": "why"}
-STOPPED = "PAYOUTS_STOPPED"
-DAY_US = 86_400 * 10**6
-DONE, REFUSED, CANCELLED = (
-    getattr(proposal_pb2, f"PROPOSAL_STATE_{it}") for it in ("DONE", "REFUSED", "CANCELLED")
-)
-
-
-class Treasury:
-    """alice and bob have `OPENING_MINOR` each at HDFC, and have asked for it."""
-
-    def __init__(self, desk, bank):
-        self.desk, self.bank, self.engine, self.booked = desk, bank, desk.gateway.engine, []
-
-    async def call(self, method, request=None, /, **fields):
-        return await self.desk.call(OPERATOR, method, request, **fields)
-
-    async def commit(self, changes):
-        await self.engine.query(lambda state: state.store.commit(changes))
-
-    def day(self, days_ago=0):
-        today = date.fromisoformat(day_of(clock.now_us(), self.engine.coordinator.time_zone))
-        return str(today - timedelta(days_ago))
-
-    def credit(self, amount_minor, user="alice", days_ago=0, **fields):
-        return transfer(user, amount_minor, booking_date=self.day(days_ago), **fields)
-
-    def debit(self, amount_minor, text="", **fields):
-        return self.credit(amount_minor, is_credit=False, text=text, **fields)
-
-    def recall(self, credit):
-        return credit | {"is_credit": False, "is_reversal": True}
-
-    async def upload(self, *entries, days_ago=0):
-        self.booked += entries
-        dates = {"opening_date": self.day(9), "closing_date": self.day(days_ago)}
-        statement = bank_statement_pb2.BankStatement(**statement_of(*self.booked, opening_minor=10**6, **dates))
-        request = request_import(statement, (await self.call("PreviewStatement", statement=statement)).transfers)
-        request.actor = "root"
-        await self.call("ImportStatement", request)
-
-    async def lose_records(self):
-        """Record a recovery today of a history that ended three days ago."""
-        await self.commit(save_truncations([Truncation(1, 1, clock.now_us(), clock.now_us() - 3 * DAY_US)]))
-
-    async def evidence(self):
-        return await self.call("GetPayoutEvidence", bank="HDFC")
-
-    async def plan(self, **fields):
-        return (await self.desk.call(self.desk.dave, "PlanPayoutRun", bank="HDFC", **fields)).run.id
-
-    async def start(self, run_id, **fields):
-        return (await self.call("StartPayoutRun", run_id=run_id, actor="root", **fields)).run
-
-    async def accept(self, proposal):
-        await self.desk.call(self.desk.olga, "AcceptProposal", id=proposal.id)
-        await asyncio.gather(*self.desk.proposals._runs)
-        return await self.open(proposal)
-
-    async def open(self, proposal):
-        return (await self.desk.call(self.desk.olga, "GetProposal", id=proposal.id)).proposal
-
-    async def move(self, user, kind, amount_minor=0):
-        fields = {
-            "payment_id": str(uuid4()),
-            "account": f"{user}@HDFC",
-            "kind": kind,
-            "amount_minor": amount_minor,
-        }
-        await self.call("ChangeAccount", **DEPOSIT | fields, actor="root")
-
-    async def explain(self, *, method=None, **fields):
-        """Resolve all listed entries. Further arguments are fields, or the amounts to withdraw by user."""
-        found = await self.evidence()
-        parts = [{"account": f"{user}@HDFC", "amount_minor": fields.pop(user)} for user in IBANS if user in fields]
-        self.request = {"entry_ids": [it.id for it in (*found.entries, *found.credits)], "withdrawals": parts}
-        self.request |= fields | WHY
-        return await (method or self.call)("ResolveDebits", **self.request)
-
-    async def withdraw(self, amount_minor, **fields):
-        """Return a payout of alice in a sealed run."""
-        run = PayoutRun("c" * 24, "HDFC", 0, "INR", 1, "eve", 1, 2, "eve", 3, message_id_of("c" * 24))
-        payout = Payout(new_payout_id(new_id()), run.id, "alice", "HDFC", amount_minor, 1, IBANS["alice"])
-        funder = Funder(self.engine, self.desk.gateway.submitter, "INR")
-        await funder.order_payouts(Kind.WITHDRAWAL, [payout], "Payout", "eve")
-        await self.commit(save_payouts([payout := replace(payout, withdrawal_id="some", **fields)], [run]))
-        return payout
-
-    async def send_and_return(self, amount_minor, **fields):
-        payout = await self.withdraw(amount_minor, **fields)
-        named = {"text": end_to_end_id(payout.id)}
-        back = self.credit(amount_minor, days_ago=4, is_return=True, **named)
-        await self.upload(self.debit(amount_minor, days_ago=5, **named), back, days_ago=4)
-        return payout
-
-    async def doubt(self, amount_minor):
-        """Return a payout of alice as a step back leaves it."""
-        payout = Payout(new_payout_id(new_id()), "", "alice", "HDFC", amount_minor, 1, is_in_doubt=True)
-        await self.commit(save_payouts([payout]))
-        freeze = status_change(payout, Kind.FREEZE, first_payment_id(payout.id, Kind.FREEZE), "INR", "eve")
-        await self.desk.gateway.submitter.submit(freeze)
-        return payout
-
-    async def resolve(self, resolution, payout, *, method=None, **fields):
-        fields |= {"payout_ids": [payout.id], "resolution": PayoutResolution[resolution], **WHY}
-        return await (method or self.call)("ResolvePayouts", **fields)
-
-    async def state(self, payout):
-        return state_of(await self.engine.query(lambda state: state.store.tables.payouts.load(payout.id)))
-
-
-async def reason_of(call):
-    with pytest.raises(FailedPrecondition) as raised:
-        await call
-    return raised.value.reason
-
-
-@pytest.fixture
-async def treasury(desk, tmp_path, monkeypatch):
-    monkeypatch.setattr("nodes.gateway.services.payouts.run_action._describe_books", AsyncMock(return_value=[]))
-    await desk.gateway.change("alice", accounts=[{"bank": "HDFC"}])
-    await desk.gateway.engine.query(give_iban)
-    await desk.restart()  # which loads that IBAN into the live registry
-    banks = [LedgerConnection(name, tmp_path) for name in ("HDFC", "ICICI")]
-    for bank in banks:
-        await bank.connect(desk.gateway)
-    treasury, now_us = Treasury(desk, banks[0]), clock.now_us()
-    terms = DestinationSource.MEMBER, now_us, "self", "HDFC", False, now_us
-    rows = [PayoutDestination(user, iban, user, *terms) for user, iban in IBANS.items()]
-    await treasury.commit(save_payouts(destinations=rows))
-    yield treasury
-    for bank in banks:
-        await bank.state.store.close()
 
 
 # -- what stops a run -----------------------------------------------------------
@@ -257,7 +109,7 @@ async def test_a_started_run_is_finished_or_abandoned_but_its_file_waits(treasur
     await treasury.call("AbandonPayoutRun", run_id=run_ids[1], actor="root")
     assert treasury.bank.gains() == [200, -OPENING_MINOR]
     assert await reason_of(treasury.call("DownloadPayoutFile", run_id=run_ids[0], actor="root")) == STOPPED
-    await treasury.call("ResolveTransfer", id=(await treasury.evidence()).entries[0].id, **WHY)
+    await treasury.call("ResolveTransfer", id=(await treasury.evidence()).entries[0].id, keep_payouts=True, **WHY)
     await treasury.call("DownloadPayoutFile", run_id=run_ids[0], actor="root")
 
 
@@ -320,17 +172,6 @@ async def test_a_recall_that_names_nobody_stops_all_cash_until_it_is_resolved(tr
     await treasury.call("ResolveTransfer", id=(await treasury.evidence()).entries[0].id, **WHY)
     await treasury.call("ChangeAccount", **cash, actor="root")
     assert treasury.bank.gains() == [5, 0]
-
-
-@pytest.mark.parametrize("fields", [{}, {"run_id": ""}], ids=["in a run", "owed to a leaver"])
-@pytest.mark.parametrize("method", ["ResolveTransfer", "ResolveTransfers"])
-async def test_the_approver_of_a_recalls_dismissal_sees_the_payout_that_holds_its_money(treasury, fields, method):
-    await recall_top_up(treasury)
-    await treasury.withdraw(777, **fields)
-    [listed] = (await treasury.evidence()).entries
-    chosen = {"id": listed.id} if method == "ResolveTransfer" else {"transfers": [{"id": listed.id}]}
-    proposal = await treasury.desk.propose(method, reason="why", **chosen)
-    assert any(detail.is_warning and "7.77" in str(detail) for detail in proposal.details)
 
 
 # -- the debits of a lost run ---------------------------------------------------
