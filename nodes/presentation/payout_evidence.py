@@ -1,6 +1,7 @@
 """Sorts what stops the payouts, and reads what staff enter to resolve it, for the console and the command."""
 
 import re
+from collections import defaultdict
 
 from interbank.sanitize import quote
 from interbank.typed_amounts import read_amount
@@ -40,6 +41,20 @@ def list_rescued(found: pb.GetPayoutEvidenceResponse) -> list[pb.Payout]:
     return [
         it for it in found.payouts if it.state == pb.PAYOUT_STATE_IN_DOUBT and it.withdrawal_id and not it.run_id
     ]
+
+
+def list_charged(found: pb.GetPayoutEvidenceResponse) -> list[pb.Payout]:
+    """Return the payouts of the runs that a debit names with a greater amount, as if it included a charge."""
+    by_run = defaultdict[str, list[pb.Payout]](list)
+    for payout in found.payouts:
+        if payout.run_id and payout.state in (pb.PAYOUT_STATE_OPEN, pb.PAYOUT_STATE_SENT):
+            by_run[payout.run_id].append(payout)
+    payouts = []
+    for debit in list_debits(found):
+        of_run = by_run.pop(debit.payout_reference, [])
+        if debit.entry.amount_minor > sum(payout.amount_minor for payout in of_run):
+            payouts += of_run
+    return payouts
 
 
 def parse_part(text: str, currency: str) -> pb.DebitPart:

@@ -3,6 +3,7 @@
 from datetime import datetime, tzinfo
 
 from interbank.v1 import payout_pb2 as pb
+from nodes.core.closed_loop.payout_evidence import day_of
 from nodes.core.closed_loop.payouts import LeftOut, Note
 
 NOTE_TEXTS = {
@@ -33,6 +34,7 @@ LEFT_OUT_TEXTS = {
     LeftOut.MAIL_RESET: HOLD_TEXT,
     LeftOut.RUN_FULL: "This run is full, so it waits for the next one",
     LeftOut.ABANDONED: "The rest of the run was abandoned",
+    LeftOut.OUTSIDE_EEA: "Banks require an address for an IBAN outside the EEA, so pay this by hand",
 }
 PENDING_TEXT = "Its resolution waits for another payout of this account, or else must be repeated"
 
@@ -54,6 +56,17 @@ def warn_of_execution(run: pb.PayoutRun) -> str:
     if run.pain_version:
         return "The bank has already executed this file. Do not upload it, or people are paid twice."
     return "The bank has already made transfers of this run. Do not make them again."
+
+
+def advise_upload(run: pb.PayoutRun, now_us: int, zone: tzinfo) -> str:
+    """Return by when the file of a sealed run must reach the bank."""
+    day = run.execution_date
+    if day >= day_of(now_us, zone):
+        return f"The file asks for execution on {day}, so upload it by your bank's cut-off time on that day."
+    return (
+        f"The file asks for execution on {day}, which has passed. If your bank rejects it for that reason, put its"
+        " payouts back, and plan a new run."
+    )
 
 
 def state_name(state: pb.PayoutState.ValueType) -> str:

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Any
 
 from nodes.core.closed_loop.bank_transfers import State
-from nodes.core.closed_loop.payouts import Payout, PayoutDestination, PayoutRun, PayoutState
+from nodes.core.closed_loop.payouts import Payout, PayoutDestination, PayoutRun, PayoutState, due_at_us
 from nodes.storage.registry_tables import Query
 
 PAYOUT_DESTINATION = "payout_destination"
@@ -98,14 +98,15 @@ class PayoutReader:
     async def waiting_since(self, bank: str, state: PayoutState) -> int | None:
         """Return when the oldest of a bank's payouts in a state began to wait, or None if there is none.
 
-        A payout waits from the start of its run, or else from its creation.
+        A payout waits from the start of its run or a later execution date, or else from its creation.
         """
         select = """
-        SELECT min(coalesce((SELECT started_at_us FROM payout_run WHERE id = run_id), created_at_us))
-        FROM payout WHERE indexed_state = $1 AND bank = $2
+        SELECT coalesce(execution_date, ''), min(coalesce(started_at_us, created_at_us))
+        FROM payout LEFT JOIN payout_run ON payout_run.id = run_id
+        WHERE indexed_state = $1 AND payout.bank = $2 GROUP BY 1
         """
-        [(since_us,)] = await self._query(select, int(state), bank)
-        return None if since_us is None else int(since_us)
+        rows = await self._query(select, int(state), bank)
+        return min((due_at_us(int(since_us), day) for day, since_us in rows), default=None)
 
     async def load_run(self, run_id: str) -> PayoutRun | None:
         """Return the run with this ID, or None."""

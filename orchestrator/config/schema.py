@@ -14,7 +14,7 @@ from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S
 from interbank.money import parse_amount
 from interbank.names import normalize_bic, normalize_iban, parse_time_zone, split_address
 from nodes.core.clocks import IDLE_TIMEOUT_DEFAULT_S, MAX_OFFSET_DEFAULT_S
-from nodes.core.closed_loop.sepa import PAIN_VERSIONS
+from nodes.core.closed_loop.sepa import PAIN_VERSIONS, PAYOUTS_PER_RUN, PAYOUTS_PER_RUN_MAX
 from nodes.core.closed_loop.top_up import HOLDER_MAX, TEXT_MAX, normalize_line
 from nodes.core.process_names import CONSOLE
 from nodes.core.users.passkeys import passkey_host
@@ -379,6 +379,15 @@ class BankConfig(NodeConfig):
     """The version of pain.001 in which the payout files for the account with the `iban` are written: `"09"`, which
     is the default, or `"03"` if the real bank requires it. A change takes effect after `cluster apply`, for the
     payout runs that are planned afterwards.
+    """
+    payouts_per_run: Annotated[
+        int,
+        BeforeValidator(parse_count),
+        require(lambda count: count <= PAYOUTS_PER_RUN_MAX, f"must be at most {PAYOUTS_PER_RUN_MAX:,}"),
+    ] = PAYOUTS_PER_RUN
+    """The most payouts of one run, from 1 to 5,000. The others wait for the next run. Set it to the number of
+    transfers that the real bank accepts in one batch. A change takes effect after `cluster apply`, for the payout
+    runs that are planned afterwards.
     """
     oidc: OidcConfig | None = None
     """The OpenID Connect provider for the customers whom this bank enrols. Those customers have no password in the

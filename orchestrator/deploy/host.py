@@ -14,6 +14,9 @@ from orchestrator.config.topology import ClusterConfig
 from orchestrator.deploy.processes import render, write_export
 from orchestrator.deploy.systemd import command_line
 
+_EXACT_NAME_MAX = 46
+"""What fits into the usual `server_names_hash_bucket_size` of 64 bytes."""
+
 
 class Site(NamedTuple):
     """One public host name, and the consoles behind it."""
@@ -23,6 +26,17 @@ class Site(NamedTuple):
     host: str
     port: int
     upstreams: list[str]
+
+    @property
+    def server_name(self) -> str:
+        """The host as nginx matches it.
+
+        A long name does not fit into nginx's table of names, which a pattern bypasses. The site does not enlarge
+        that table, because nginx refuses the setting if another file has it too.
+        """
+        if len(self.host) <= _EXACT_NAME_MAX:
+            return self.host
+        return "~^" + self.host.replace(".", "[.]") + "$"
 
 
 def export_host(config: ClusterConfig, target: Path) -> list[Path]:

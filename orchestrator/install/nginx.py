@@ -76,7 +76,9 @@ def has_site(publication: Publication) -> bool:
 def list_published() -> list[tuple[str, str, int]]:
     """Return the `Publication.addresses` in the installed site."""
     text = SITE.read_text(errors="replace") if SITE.exists() else ""
-    return [(audience, host, int(port)) for audience, port, host in _ADDRESS.findall(text)]
+    found = _ADDRESS.findall(text)
+    # A long host is written as a pattern (`Site.server_name`).
+    return [(audience, name.strip("~^$").replace("[.]", "."), int(port)) for audience, port, name in found]
 
 
 def explain_broken() -> str:

@@ -650,6 +650,7 @@ class DeclaredBank(google.protobuf.message.Message):
     ACCOUNT_HOLDER_FIELD_NUMBER: builtins.int
     TOP_UP_TEXT_FIELD_NUMBER: builtins.int
     PAIN_VERSION_FIELD_NUMBER: builtins.int
+    PAYOUTS_PER_RUN_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the bank, such as `HDFC`. Required."""
     addresses: builtins.str
@@ -672,6 +673,8 @@ class DeclaredBank(google.protobuf.message.Message):
     """The operator's own explanation of how to top up: up to 500 characters on one line. Optional."""
     pain_version: builtins.str
     """The version of pain.001 in which payout files are written: `09`, which is the default, or `03`."""
+    payouts_per_run: builtins.int
+    """The most payouts of one run, up to 5,000. The default is 1,000."""
     def __init__(
         self,
         *,
@@ -683,9 +686,10 @@ class DeclaredBank(google.protobuf.message.Message):
         account_holder: builtins.str = ...,
         top_up_text: builtins.str = ...,
         pain_version: builtins.str = ...,
+        payouts_per_run: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor", "net_debit_cap_minor", b"net_debit_cap_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor", "account_holder", b"account_holder", "addresses", b"addresses", "bic", b"bic", "iban", b"iban", "name", b"name", "net_debit_cap_minor", b"net_debit_cap_minor", "pain_version", b"pain_version", "top_up_text", b"top_up_text"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor", "account_holder", b"account_holder", "addresses", b"addresses", "bic", b"bic", "iban", b"iban", "name", b"name", "net_debit_cap_minor", b"net_debit_cap_minor", "pain_version", b"pain_version", "payouts_per_run", b"payouts_per_run", "top_up_text", b"top_up_text"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor"]) -> typing.Literal["net_debit_cap_minor"] | None: ...
 
 Global___DeclaredBank: typing_extensions.TypeAlias = DeclaredBank

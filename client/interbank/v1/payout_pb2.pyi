@@ -191,6 +191,8 @@ class _PayoutLeftOutEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     """Its owner has entered the IBAN, and has used a mailed link within the last seven days."""
     PAYOUT_LEFT_OUT_ABANDONED: _PayoutLeftOut.ValueType  # 14
     """The rest of its run was abandoned."""
+    PAYOUT_LEFT_OUT_OUTSIDE_EEA: _PayoutLeftOut.ValueType  # 15
+    """Its IBAN is outside the European Economic Area, so banks require a postal address, which the file lacks."""
 
 class PayoutLeftOut(_PayoutLeftOut, metaclass=_PayoutLeftOutEnumTypeWrapper):
     """Why an account is not paid."""
@@ -225,6 +227,8 @@ PAYOUT_LEFT_OUT_MAIL_RESET: PayoutLeftOut.ValueType  # 13
 """Its owner has entered the IBAN, and has used a mailed link within the last seven days."""
 PAYOUT_LEFT_OUT_ABANDONED: PayoutLeftOut.ValueType  # 14
 """The rest of its run was abandoned."""
+PAYOUT_LEFT_OUT_OUTSIDE_EEA: PayoutLeftOut.ValueType  # 15
+"""Its IBAN is outside the European Economic Area, so banks require a postal address, which the file lacks."""
 Global___PayoutLeftOut: typing_extensions.TypeAlias = PayoutLeftOut
 
 class _PayoutResolution:
@@ -240,7 +244,7 @@ class _PayoutResolutionEnumTypeWrapper(google.protobuf.internal.enum_type_wrappe
     PAYOUT_RESOLUTION_PAID_BY_HAND: _PayoutResolution.ValueType  # 2
     """Staff have paid the money in another way."""
     PAYOUT_RESOLUTION_BANK_PAID: _PayoutResolution.ValueType  # 3
-    """The bank has paid a payout that was in doubt."""
+    """The bank has paid a payout that was in doubt, or an open one whose debit does not match, as when it has a charge."""
     PAYOUT_RESOLUTION_BANK_DID_NOT_PAY: _PayoutResolution.ValueType  # 4
     """The bank has not paid a payout that was in doubt."""
     PAYOUT_RESOLUTION_OWED_AGAIN: _PayoutResolution.ValueType  # 5
@@ -258,7 +262,7 @@ PAYOUT_RESOLUTION_PUT_BACK: PayoutResolution.ValueType  # 1
 PAYOUT_RESOLUTION_PAID_BY_HAND: PayoutResolution.ValueType  # 2
 """Staff have paid the money in another way."""
 PAYOUT_RESOLUTION_BANK_PAID: PayoutResolution.ValueType  # 3
-"""The bank has paid a payout that was in doubt."""
+"""The bank has paid a payout that was in doubt, or an open one whose debit does not match, as when it has a charge."""
 PAYOUT_RESOLUTION_BANK_DID_NOT_PAY: PayoutResolution.ValueType  # 4
 """The bank has not paid a payout that was in doubt."""
 PAYOUT_RESOLUTION_OWED_AGAIN: PayoutResolution.ValueType  # 5
@@ -555,6 +559,7 @@ class PayoutRun(google.protobuf.message.Message):
     TOTALS_FIELD_NUMBER: builtins.int
     FILE_DIGEST_FIELD_NUMBER: builtins.int
     IS_EXECUTED_FIELD_NUMBER: builtins.int
+    EXECUTION_DATE_FIELD_NUMBER: builtins.int
     id: builtins.str
     """The run's ID."""
     bank: builtins.str
@@ -582,6 +587,10 @@ class PayoutRun(google.protobuf.message.Message):
     is_executed: builtins.bool
     """True if a statement shows one of its payouts as sent or returned, or has a debit that names the run or one of
     its payouts. The file can then no longer be downloaded.
+    """
+    execution_date: builtins.str
+    """The day on which the file asks the bank to make the transfers, written `YYYY-MM-DD`. Until the run is sealed, it
+    is the day that the planner has chosen, or empty.
     """
     @property
     def planned_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
@@ -623,9 +632,10 @@ class PayoutRun(google.protobuf.message.Message):
         totals: collections.abc.Iterable[Global___PayoutTotal] | None = ...,
         file_digest: builtins.str = ...,
         is_executed: builtins.bool = ...,
+        execution_date: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["planned_at", b"planned_at", "sealed_at", b"sealed_at", "started_at", b"started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "currency", b"currency", "debtor_iban", b"debtor_iban", "debtor_name", b"debtor_name", "downloads", b"downloads", "file_digest", b"file_digest", "id", b"id", "is_executed", b"is_executed", "message_id", b"message_id", "pain_version", b"pain_version", "planned_at", b"planned_at", "planned_by", b"planned_by", "sealed_at", b"sealed_at", "started_at", b"started_at", "state", b"state", "totals", b"totals", "window", b"window"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "currency", b"currency", "debtor_iban", b"debtor_iban", "debtor_name", b"debtor_name", "downloads", b"downloads", "execution_date", b"execution_date", "file_digest", b"file_digest", "id", b"id", "is_executed", b"is_executed", "message_id", b"message_id", "pain_version", b"pain_version", "planned_at", b"planned_at", "planned_by", b"planned_by", "sealed_at", b"sealed_at", "started_at", b"started_at", "state", b"state", "totals", b"totals", "window", b"window"]) -> None: ...
 
 Global___PayoutRun: typing_extensions.TypeAlias = PayoutRun
 
@@ -913,6 +923,7 @@ class PreviewPayoutRunResponse(google.protobuf.message.Message):
 
     RUN_FIELD_NUMBER: builtins.int
     PAYOUTS_FIELD_NUMBER: builtins.int
+    WAITING_FIELD_NUMBER: builtins.int
     @property
     def run(self) -> Global___PayoutRun:
         """The run as it would be planned, without an ID. Its totals count every account."""
@@ -923,14 +934,19 @@ class PreviewPayoutRunResponse(google.protobuf.message.Message):
         IDs.
         """
 
+    @property
+    def waiting(self) -> Global___PayoutTotal:
+        """The payouts that are left out only because the run is full, and that wait for the next one."""
+
     def __init__(
         self,
         *,
         run: Global___PayoutRun | None = ...,
         payouts: collections.abc.Iterable[Global___Payout] | None = ...,
+        waiting: Global___PayoutTotal | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["run", b"run"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["payouts", b"payouts", "run", b"run"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["run", b"run", "waiting", b"waiting"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["payouts", b"payouts", "run", b"run", "waiting", b"waiting"]) -> None: ...
 
 Global___PreviewPayoutRunResponse: typing_extensions.TypeAlias = PreviewPayoutRunResponse
 
@@ -944,6 +960,7 @@ class PlanPayoutRunRequest(google.protobuf.message.Message):
     WINDOW_FIELD_NUMBER: builtins.int
     EXCLUDED_ACCOUNTS_FIELD_NUMBER: builtins.int
     ACTOR_FIELD_NUMBER: builtins.int
+    EXECUTION_DATE_FIELD_NUMBER: builtins.int
     bank: builtins.str
     """The bank whose accounts are paid out. It may be empty if the cluster has only one bank."""
     window: builtins.int
@@ -953,6 +970,10 @@ class PlanPayoutRunRequest(google.protobuf.message.Message):
     actor: builtins.str
     """The user name of the person who acts. It is required with the operator's certificate. In a call with a session
     token, it is ignored and the token's user is recorded instead.
+    """
+    execution_date: builtins.str
+    """The day on which the bank is to make the transfers, written `YYYY-MM-DD`: today or one of the next 30 days. If it
+    is empty, or has passed when the run is sealed, the day of the sealing in the cluster's time zone applies.
     """
     @property
     def excluded_accounts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
@@ -966,8 +987,9 @@ class PlanPayoutRunRequest(google.protobuf.message.Message):
         window: builtins.int = ...,
         excluded_accounts: collections.abc.Iterable[builtins.str] | None = ...,
         actor: builtins.str = ...,
+        execution_date: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "bank", b"bank", "excluded_accounts", b"excluded_accounts", "window", b"window"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "bank", b"bank", "excluded_accounts", b"excluded_accounts", "execution_date", b"execution_date", "window", b"window"]) -> None: ...
 
 Global___PlanPayoutRunRequest: typing_extensions.TypeAlias = PlanPayoutRunRequest
 
@@ -1343,7 +1365,9 @@ class ResolvePayoutsRequest(google.protobuf.message.Message):
     LOSS_MINOR_FIELD_NUMBER: builtins.int
     UNRELATED_DEBIT_IDS_FIELD_NUMBER: builtins.int
     run_id: builtins.str
-    """The run whose open payouts are all resolved. `BANK_PAID` and `BANK_DID_NOT_PAY` apply to those in doubt."""
+    """The run whose open payouts are all resolved. `BANK_DID_NOT_PAY` applies to those in doubt, and so does
+    `BANK_PAID` if the run has had any.
+    """
     resolution: Global___PayoutResolution.ValueType
     """What has become of them. Required."""
     is_cash: builtins.bool

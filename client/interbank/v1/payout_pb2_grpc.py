@@ -196,7 +196,8 @@ class PayoutServiceServicer(object):
 
     def PlanPayoutRun(self, request, context):
         """Stores what `PreviewPayoutRun` returns as a planned run, which moves no money and never changes. A run has at
-        most 5,000 payouts, and lapses after two days, or when a later plan for the same bank and window is started.
+        most its bank's `payouts_per_run` payouts. It lapses after two days, or when a later plan for the same bank and
+        window is started.
 
         Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay or, with the reason
         `PAYOUTS_STOPPED`, if `GetPayoutEvidence` has entries or lacks statements.
@@ -207,7 +208,7 @@ class PayoutServiceServicer(object):
 
     def StartPayoutRun(self, request, context):
         """Withdraws the planned amounts, and seals the run. A payout is left out if its destination has changed, if its
-        request has ended, if its stall is now owed less, or if its bank declines the withdrawal.
+        request has ended, if its owner is now owed less, or if its bank declines the withdrawal.
 
         For a started run, it does what is left, which needs approval again. Any operator can ask for that.
 
@@ -291,9 +292,11 @@ class PayoutServiceServicer(object):
     def ResolvePayouts(self, request, context):
         """Records what has become of payouts that the bank has rejected or returned, or that are in doubt.
 
-        An open or returned payout can be put back or paid by hand, and an owed one can be paid by hand. If a payout
-        in doubt was paid, by the bank or by hand, a discarded withdrawal is made again. Otherwise, its money stays in
-        the wallet or returns to it. The bank transfers that the doubt's freeze has declined are credited first.
+        An open or returned payout can be put back or paid by hand, and an owed one can be paid by hand. An open one
+        whose file has been downloaded can also be recorded as paid by the bank.
+
+        If a payout in doubt was paid, by the bank or by hand, a discarded withdrawal is made again. Otherwise, its money
+        stays in the wallet or returns to it. The bank transfers that the doubt's freeze has declined are credited first.
 
         A payout that its wallet cannot cover stays in doubt without `loss_minor`, and also while a bank transfer or a
         missing statement may still add money to that wallet. If another payout of the account may do so, the answer

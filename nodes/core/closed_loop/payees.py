@@ -6,12 +6,10 @@ from enum import StrEnum
 from stdnum import iban as iban_registry
 
 from interbank.names import normalize_iban
+from nodes.core.closed_loop.sepa import SEPA_COUNTRIES
 from nodes.core.closed_loop.top_up import HOLDER_MAX, normalize_line
 from nodes.core.users.registry import Bank
 
-_EURO_AREA = "AT BE BG CY DE EE ES FI FR GR HR IE IT LT LU LV MT NL PT SI SK"
-_SEPA_COUNTRIES = frozenset(f"{_EURO_AREA} AD AL CH CZ DK GB GI HU IS LI MC MD ME MK NO PL RO RS SE SM VA".split())
-"""Source: European Payments Council, EPC409-09, the list of SEPA scheme countries."""
 _HOLDER_DIGITS_MAX = 9
 """With more digits, however they are spaced, a name could show the approver an IBAN that is not paid."""
 
@@ -56,7 +54,7 @@ def parse_payee(iban: str, holder: str, bank: str, banks: Mapping[str, Bank], cu
         raise PayeeError(PayeeFault.IBAN_INVALID)
     if any(iban == each.iban for each in banks.values()):
         raise PayeeError(PayeeFault.IBAN_OF_OPERATOR)
-    if currency == "EUR" and bank in banks and banks[bank].iban and iban[:2] not in _SEPA_COUNTRIES:
+    if currency == "EUR" and bank in banks and banks[bank].iban and iban[:2] not in SEPA_COUNTRIES:
         raise PayeeError(PayeeFault.IBAN_OUTSIDE_SEPA)
     if not holder.strip():
         raise PayeeError(PayeeFault.HOLDER_INVALID, "is missing: add the name of the person who owns the IBAN")

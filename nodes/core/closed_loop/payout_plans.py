@@ -31,12 +31,12 @@ from nodes.core.closed_loop.payouts import (
     PayoutState,
     state_of,
 )
-from nodes.core.closed_loop.sepa import sepa_name
+from nodes.core.closed_loop.sepa import EEA_COUNTRIES, sepa_name
 from nodes.core.users.name_search import NameSearch
 from nodes.core.users.registry import User
 
-PAYOUTS_MAX = 5000
-"""The most payouts of one run. The proposal that lists them must fit into one message."""
+EXECUTION_DAYS_MAX = 30
+"""The most days by which a planner can postpone the transfers."""
 _DAY_US = 24 * 3600 * 10**6
 PLAN_LIFETIME_US = 2 * _DAY_US
 _LOGIN_CHANGE_US = 7 * _DAY_US
@@ -120,6 +120,7 @@ def find_obstacle(run: PayoutRun, payout: Payout, payee: Payee, started_runs: Co
         ((now.iban, now.holder) != (payout.iban, payout.holder), LeftOut.DESTINATION_CHANGED),
         (now.requested_at_us != payout.requested_at_us, LeftOut.REQUEST_ENDED),
         (not payout.iban and (run.pain_version or not run.window), LeftOut.NO_IBAN),
+        (run.pain_version and payout.iban[:2] not in EEA_COUNTRIES, LeftOut.OUTSIDE_EEA),
         (payout.iban and held_until_us(payee.destination, user, run.planned_at_us), LeftOut.MAIL_RESET),
     )
     return next((reason for applies, reason in obstacles if applies), LeftOut.NONE)
@@ -195,17 +196,17 @@ def find_notes(run: PayoutRun, payout: Payout, payee: Payee, name: str, iban_use
     return Note(sum(note for applies, note in notes if applies))
 
 
-def finish_plan(payouts: Sequence[Payout]) -> list[Payout]:
+def finish_plan(payouts: Sequence[Payout], payouts_max: int) -> list[Payout]:
     """Leave out what does not fit into one run, mark the large amounts, and sort the payouts for review."""
     paid = [payout for payout in payouts if not payout.left_out]
     left_out = [payout for payout in payouts if payout.left_out]
-    left_out += [replace(payout, left_out=LeftOut.RUN_FULL) for payout in paid[PAYOUTS_MAX:]]
+    left_out += [replace(payout, left_out=LeftOut.RUN_FULL) for payout in paid[payouts_max:]]
     usual_minor = median_low([payout.amount_minor for payout in paid] or [0])
     paid = [
         replace(it, notes=int(it.notes | Note.LARGE_AMOUNT))
         if it.amount_minor > _LARGE_FACTOR * usual_minor
         else it
-        for it in paid[:PAYOUTS_MAX]
+        for it in paid[:payouts_max]
     ]
     return review_order(paid) + left_out
 

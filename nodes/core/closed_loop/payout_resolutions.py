@@ -3,12 +3,12 @@
 resolution          applies to                       moves
 PUT_BACK            open, returned                   a deposit, or it is owed again if the account is closed
 PAID_BY_HAND        open, returned, owed, in doubt   a withdrawal, if a recovery has discarded the first one
-BANK_PAID           in doubt                         the same, or nothing if it has come back
+BANK_PAID           in doubt, open                   the same, or nothing if it has come back
 BANK_DID_NOT_PAY    in doubt                         as for PUT_BACK, unless the withdrawal was discarded
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -33,10 +33,22 @@ APPLIES_TO = {
         PayoutState.OWED,
         PayoutState.IN_DOUBT,
     ),
-    PayoutResolution.BANK_PAID: (PayoutState.IN_DOUBT,),
+    PayoutResolution.BANK_PAID: (PayoutState.IN_DOUBT, PayoutState.OPEN),
     PayoutResolution.BANK_DID_NOT_PAY: (PayoutState.IN_DOUBT,),
 }
-"""The states in which each resolution is possible. A request for a whole run selects the first of them."""
+"""The states in which each resolution is possible."""
+
+
+def select_of_run(payouts: Sequence[Payout], resolution: PayoutResolution) -> list[Payout]:
+    """Return those of a run's payouts to which a request for the whole run refers."""
+    state = APPLIES_TO[resolution][0]
+    if resolution is PayoutResolution.BANK_PAID and not any(payout.is_in_doubt for payout in payouts):
+        state = PayoutState.OPEN
+    return [
+        payout
+        for payout in payouts
+        if state_of(payout) is state or resolution is payout.pending_resolution or is_resolved(payout, resolution)
+    ]
 
 
 def to_words(member: PayoutState | PayoutResolution) -> str:
@@ -58,6 +70,8 @@ def find_obstacle(payout: Payout, run: PayoutRun | None, resolution: PayoutResol
         return f"it is {to_words(state)}"
     if run and not run.sealed_at_us:
         return "its run is not finished"
+    if run and not run.downloads and (state, resolution) == (PayoutState.OPEN, PayoutResolution.BANK_PAID):
+        return "nobody has downloaded its file, so the bank cannot have paid it"
     if payout.sent_date and not payout.returned_date and resolution is not PayoutResolution.BANK_PAID:
         return f"a statement shows that the bank sent it on {payout.sent_date}"
     return ""
@@ -96,11 +110,13 @@ def is_paid(payout: Payout) -> bool:
     return bool(payout.resolution) and state_of(payout) in (PayoutState.SENT, PayoutState.PAID_BY_HAND)
 
 
-def resolution_as_paid(payout: Payout) -> PayoutResolution:
-    """Return the resolution which records that a payout has reached its owner."""
+def resolution_as_paid(payout: Payout, run: PayoutRun | None) -> PayoutResolution:
+    """Return the resolution which records that a payout of ``run`` has reached its owner."""
     if payout.pending_resolution not in (PayoutResolution.NONE, *UNPAID):
         return payout.pending_resolution
     if state_of(payout) is PayoutState.IN_DOUBT and not payout.returned_date:
+        return PayoutResolution.BANK_PAID
+    if state_of(payout) is PayoutState.OPEN and run and run.downloads:
         return PayoutResolution.BANK_PAID
     return PayoutResolution.PAID_BY_HAND
 

@@ -9,6 +9,7 @@ Dates are written ``YYYY-MM-DD``.
 """
 
 import re
+from datetime import UTC, datetime
 from enum import IntEnum, IntFlag
 from typing import NamedTuple
 
@@ -84,6 +85,23 @@ class PayoutRun(Record, frozen=True):
     """With ``sealed_timeline``, the `nodes.core.history.records.LogPosition` of the commit that sealed the run."""
     downloads: str = ""
     """See `downloads_of`."""
+    execution_date: str = ""
+    """See `execution_date_of`."""
+
+
+def execution_date_of(run: PayoutRun) -> str:
+    """Return the day on which a run's file asks for its transfers, or else the planner's choice, if any."""
+    if run.execution_date or not run.sealed_at_us:
+        return run.execution_date
+    # Release 3.2 stored no date, and its files must keep their bytes.
+    return datetime.fromtimestamp(run.sealed_at_us // 10**6, UTC).date().isoformat()
+
+
+def due_at_us(started_at_us: int, execution_date: str) -> int:
+    """Return from when the transfers of a run can be expected, to within a day. The date may be empty."""
+    if not execution_date:
+        return started_at_us
+    return max(started_at_us, int(datetime.fromisoformat(execution_date).replace(tzinfo=UTC).timestamp()) * 10**6)
 
 
 class Download(NamedTuple):
@@ -137,6 +155,7 @@ class LeftOut(IntEnum):
     IN_DOUBT = 12
     MAIL_RESET = 13
     ABANDONED = 14
+    OUTSIDE_EEA = 15
 
 
 class PayoutResolution(IntEnum):

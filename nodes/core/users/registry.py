@@ -251,6 +251,8 @@ class Bank(Record, frozen=True):
     """The operator's own explanation of how to top up."""
     pain_version: str = "09"
     """The version of pain.001 in which the real bank accepts payout files."""
+    payouts_per_run: int = 1000
+    """The most transfers that the real bank accepts in one payout file."""
 
 
 class RegistryChange(Record, frozen=True):

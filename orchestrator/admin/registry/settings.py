@@ -61,6 +61,7 @@ def _declare_bank(config: ClusterConfig, name: str) -> pb.DeclaredBank:
         account_holder=bank.account_holder,
         top_up_text=bank.top_up_text,
         pain_version=bank.pain_version,
+        payouts_per_run=bank.payouts_per_run,
     )
 
 

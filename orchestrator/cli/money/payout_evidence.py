@@ -163,6 +163,9 @@ def dismiss(
     help="Record that the debits have paid this payout, whose money has left its wallet. It can be repeated.",
 )
 @click.option(
+    "--paid-run", "run_id", metavar="RUN", help="Record that the debits have paid all open payouts of this run."
+)
+@click.option(
     "--accept-loss", "loss", default="", metavar="AMOUNT", help="Accept this rest of the debits as a loss."
 )
 @_reason_option
@@ -174,6 +177,7 @@ def resolve_debits(
     entry_ids: tuple[str, ...],
     parts: tuple[str, ...],
     payout_ids: tuple[str, ...],
+    run_id: str | None,
     loss: str,
     reason: str,
     actor: str,
@@ -189,9 +193,14 @@ def resolve_debits(
     \b
     Examples:
       cluster payout resolve-debits ENTRY --withdraw cafe@UNI=150 --reason "A lost run"
-      cluster payout resolve-debits ENTRY --paid PAYOUT --accept-loss 0.50 --reason "The bank's fee"
+      cluster payout resolve-debits ENTRY --paid-run RUN --accept-loss 0.50 --reason "The bank's fee"
     """
-    from interbank.v1.payout_pb2 import ResolveDebitsRequest
+    from interbank.v1.payout_pb2 import (
+        PAYOUT_STATE_OPEN,
+        PAYOUT_STATE_SENT,
+        ListPayoutsRequest,
+        ResolveDebitsRequest,
+    )
     from nodes.presentation.payout_evidence import parse_loss, parse_part
     from orchestrator.admin.client import connect_gateway
     from orchestrator.admin.money import payouts
@@ -213,6 +222,9 @@ def resolve_debits(
         reason=reason,
     )
     with connect_gateway(config) as gateway:
+        if run_id:  # A repeat finds them sent, but without the date that a matching debit would have given them.
+            query = ListPayoutsRequest(run_id=run_id, states=[PAYOUT_STATE_OPEN, PAYOUT_STATE_SENT])
+            request.payout_ids.extend(row.id for row in payouts.list_payouts(gateway, query) if not row.sent_date)
         rows = confirm(lambda: gateway.call(request, payouts.PAYOUT_TIMEOUT_S)).payouts
     lines = payouts.describe_payouts(rows, config.currency, ZoneInfo(config.time_zone)) if rows else []
     text = "\n".join([*lines, f"entries closed: {len({*entry_ids}):,}"])

@@ -3,6 +3,7 @@
 import json
 import os
 import sys
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 from zoneinfo import ZoneInfo
@@ -64,6 +65,12 @@ for _command in payout_evidence.check, payout_evidence.dismiss, payout_evidence.
     help="The bank whose accounts are paid out. It is required if the cluster has several banks.",
 )
 @click.option("--exclude", multiple=True, metavar="ACCOUNT", help="Leave this account out. It can be repeated.")
+@click.option(
+    "--execution-date",
+    default="",
+    metavar="YYYY-MM-DD",
+    help="The day of the transfers, by which the bank must have the file. The default is today.",
+)
 @_out_option
 @click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option(
@@ -82,6 +89,7 @@ def run_payouts(
     members: bool,
     bank: str | None,
     exclude: tuple[str, ...],
+    execution_date: str,
     directory: Path,
     yes: bool,
     no_order_waits: bool,
@@ -119,12 +127,13 @@ def run_payouts(
         _prepare(directory)
         confirmation = ""
         if run:
-            if exclude:
-                raise CommandError(f"the run {run.id} has already been started: finish it without --exclude")
+            if exclude or (execution_date and execution_date != run.execution_date):
+                option = "--exclude" if exclude else "--execution-date"
+                raise CommandError(f"the run {run.id} has already been started: finish it without {option}")
             click.echo(f"finishing the run {run.id}, whose file nobody has downloaded", err=True)
         else:
             query = pb.PreviewPayoutRunRequest(bank=bank, window=window or 0, excluded_accounts=exclude)
-            run = _plan(gateway, query, actor, zone)
+            run = _plan(gateway, query, execution_date, actor, zone)
             confirmation = payout_evidence.confirm_recovery(
                 gateway, bank, zone, is_confirmed=no_order_waits, may_ask=not yes
             )
@@ -139,26 +148,36 @@ def run_payouts(
         sys.exit(DECLINED)
 
 
-def _plan(gateway: "AdminClient", query: "PreviewPayoutRunRequest", actor: str, zone: ZoneInfo) -> "PayoutRun":
+def _plan(
+    gateway: "AdminClient", query: "PreviewPayoutRunRequest", execution_date: str, actor: str, zone: ZoneInfo
+) -> "PayoutRun":
     """Plan a run, and show its stored payouts, because exactly those will be carried out."""
     from interbank.deadlines import deadlines
-    from interbank.v1.payout_pb2 import ListPayoutsRequest, PlanPayoutRunRequest
+    from interbank.v1.payout_pb2 import PAYOUT_LEFT_OUT_RUN_FULL, ListPayoutsRequest, PlanPayoutRunRequest
     from interbank.v1.reconciliation_pb2 import GetReconciliationRequest
     from nodes.presentation.reconciliation import Report
     from orchestrator.admin.money import payouts
 
     preview = gateway.call(query, deadlines.slow_call_s)
-    if left_out := [row for row in preview.payouts if row.left_out]:
+    if left_out := [row for row in preview.payouts if row.left_out not in (0, PAYOUT_LEFT_OUT_RUN_FULL)]:
         click.echo(
             "\n".join(payouts.describe_payouts(left_out, preview.run.currency, zone, with_ids=False)), err=True
         )
     request = PlanPayoutRunRequest(
-        bank=query.bank, window=query.window, excluded_accounts=query.excluded_accounts, actor=actor
+        bank=query.bank,
+        window=query.window,
+        excluded_accounts=query.excluded_accounts,
+        execution_date=execution_date,
+        actor=actor,
     )
     run = gateway.call(request, deadlines.slow_call_s).run
     planned = list(payouts.list_payouts(gateway, ListPayoutsRequest(run_id=run.id)))
     lines = payouts.describe_payouts(planned, run.currency, zone, with_ids=False)
     lines.append(f"run {run.id}: {payouts.totals(run)}; unusual: {sum(bool(row.notes) for row in planned):,}")
+    if waiting := preview.waiting.count:
+        lines.append(
+            f"The run is full. Repeat the command afterwards for the payouts that are waiting: {waiting:,}"
+        )
     lines.append(Report(gateway.call(GetReconciliationRequest(bank=run.bank), deadlines.slow_call_s), "").verdict)
     click.echo("\n".join(lines), err=True)
     return run
@@ -183,6 +202,7 @@ def _save(
 ) -> None:
     from interbank.v1.payout_pb2 import ListPayoutsRequest
     from nodes.common.files import atomic_write
+    from nodes.presentation.payouts import advise_upload
     from orchestrator.admin.money import payouts
 
     rows = list(payouts.list_payouts(gateway, ListPayoutsRequest(run_id=run.id)))
@@ -195,6 +215,8 @@ def _save(
         atomic_write(file, response.content)
     payouts.save_spreadsheet(spreadsheet, run, rows, zone, dialect)
     advice = payouts.advise(file, spreadsheet, is_repeat=bool(response.earlier_downloads))
+    if file:
+        advice += f"\n{advise_upload(run, time.time_ns() // 1000, zone)}"
     print_result(
         output,
         f"run {run.id}: {payouts.totals(run)}\n{advice}",
@@ -366,7 +388,8 @@ def resolve(
 
     RESOLUTION is `put-back`, which deposits the money into the wallets again, or `paid-by-hand`. For payouts that
     are in doubt after a step back in time, it is `bank-paid` or `bank-did-not-pay`. Each PAYOUT is an ID from
-    `cluster payout show`. Put an open payout back only when you are sure that the bank will not send it.
+    `cluster payout show`. Put an open payout back only when you are sure that the bank will not send it. Use
+    `bank-paid` if it stays open because its debit includes a charge.
 
     \b
     Examples:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable
 from interbank.names import BANK_NAME_RULE, is_address_list, is_bank_name, normalize_bic, normalize_iban
 from interbank.v1 import admin_pb2 as pb
 from nodes.core.closed_loop import top_up
-from nodes.core.closed_loop.sepa import PAIN_VERSIONS
+from nodes.core.closed_loop.sepa import PAIN_VERSIONS, PAYOUTS_PER_RUN, PAYOUTS_PER_RUN_MAX
 from nodes.core.users.providers import (
     DEFAULT_CLAIM,
     DISCOVERY_RULE,
@@ -59,7 +59,11 @@ def banks_from_proto(messages: Iterable[pb.DeclaredBank]) -> dict[str, Bank]:
         check_field(
             "banks", version in PAIN_VERSIONS, f"must have the pain.001 version {' or '.join(PAIN_VERSIONS)}"
         )
-        banks[each.name] = Bank(each.name, each.addresses, cap_minor, bic, iban, holder, text, version)
+        per_run = each.payouts_per_run or PAYOUTS_PER_RUN
+        check_field(
+            "banks", per_run <= PAYOUTS_PER_RUN_MAX, f"must have at most {PAYOUTS_PER_RUN_MAX:,} payouts per run"
+        )
+        banks[each.name] = Bank(each.name, each.addresses, cap_minor, bic, iban, holder, text, version, per_run)
     return banks
 
 

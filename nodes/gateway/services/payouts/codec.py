@@ -14,6 +14,7 @@ from nodes.core.closed_loop.payouts import (
     PayoutState,
     downloads_of,
     end_to_end_id,
+    execution_date_of,
     state_of,
 )
 from nodes.wire.codec import timestamp_to_proto
@@ -95,6 +96,7 @@ def run_to_proto(run: PayoutRun, totals: Mapping[PayoutState, tuple[int, int]]) 
         debtor_name=run.debtor_name,
         debtor_iban=run.debtor_iban,
         pain_version=run.pain_version,
+        execution_date=execution_date_of(run),
         file_digest=run.file_digest,
         downloads=downloads_to_proto(run),
         totals=[

@@ -224,6 +224,7 @@ async def _check_named(engine: PaymentEngine, found: Explanation) -> None:
     runs = {run.id: run for run in await engine.read(lambda state: state.store.tables.payouts.runs())}
     problems = {}
     for payout in found.named:
+        run = runs.get(payout.run_id)
         if payout.bank != found.entries[0].bank:
             problems[payout] = "it belongs to another bank"
         elif not rules.may_explain_debit(payout):
@@ -232,7 +233,7 @@ async def _check_named(engine: PaymentEngine, found: Explanation) -> None:
             continue
         elif not payout.withdrawal_id:
             problems[payout] = "its money is still in its wallet: first record under Payouts that it was paid"
-        elif obstacle := find_obstacle(payout, runs.get(payout.run_id), resolution_as_paid(payout)):
+        elif obstacle := find_obstacle(payout, run, resolution_as_paid(payout, run)):
             problems[payout] = obstacle
     if problems:
         raise FailedPrecondition(explain_problems(problems))

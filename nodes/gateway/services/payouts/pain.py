@@ -6,18 +6,18 @@ give the same bytes, in every later release too.
 """
 
 from collections.abc import Iterable
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from hashlib import sha256
 from importlib.resources import files
 
-from nodes.core.closed_loop.payouts import Payout, PayoutRun, end_to_end_id
+from nodes.core.closed_loop.payouts import Payout, PayoutRun, end_to_end_id, execution_date_of
 from nodes.core.closed_loop.sepa import NOT_PROVIDED, sepa_name
 
 
 def write_file(run: PayoutRun, payouts: Iterable[Payout]) -> bytes:
     """Return the file of a sealed run in euros, with a transfer for each of the ``payouts`` that is not left out.
 
-    The message ID also identifies the file's only batch, and the file asks for execution on the day of sealing.
+    The message ID also identifies the file's only batch.
     Raises `ValueError` unless the result follows its schema, which requires at least one transfer. Call this in
     a thread, because thousands of transfers take tenths of a second.
     """
@@ -36,7 +36,7 @@ def write_file(run: PayoutRun, payouts: Iterable[Payout]) -> bytes:
                 "amount": payout.amount_minor,
                 "endtoend_id": reference,
                 "description": f"Payout {reference}",
-                "execution_date": sealed_at.date(),
+                "execution_date": date.fromisoformat(execution_date_of(run)),
             }
         )
     document = etree.fromstring(transfers.export(validate=False))

@@ -12,6 +12,7 @@ from interbank.names import normalize_account
 from interbank.v1 import payout_pb2 as pb
 from nodes.common.clock import clock
 from nodes.core.closed_loop import payout_plans as rules
+from nodes.core.closed_loop.payout_evidence import day_of
 from nodes.core.closed_loop.payouts import (
     PAYOUT_ID_BYTES,
     DestinationSource,
@@ -24,10 +25,11 @@ from nodes.core.closed_loop.payouts import (
     message_id_of,
     new_payout_id,
 )
+from nodes.core.closed_loop.real_account import add_days
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.fields import parse_field
+from nodes.gateway.fields import check_field, parse_field
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.bulk_funding.preview import read_bank
 from nodes.gateway.services.payout_evidence.stops import require_plannable
@@ -57,12 +59,14 @@ async def preview(
 ) -> pb.PreviewPayoutRunResponse:
     """Return what `plan` would store for ``actor``, and the accounts that it would leave out."""
     run = _draft_run(access, request, actor)
-    payouts = await _draft_payouts(engine, run, request)
+    payouts = await _draft_payouts(engine, access, run, request)
     paid, left_out = [it for it in payouts if not it.left_out], [it for it in payouts if it.left_out]
     groups = {PayoutState.PLANNED: paid, PayoutState.LEFT_OUT: left_out}
     totals = {state: _add_up(group) for state, group in groups.items() if group}
     shown = await describe_payouts(engine, paid + left_out[:_LEFT_OUT_MAX])
-    return pb.PreviewPayoutRunResponse(run=run_to_proto(run, totals), payouts=shown)
+    count, sum_minor = _add_up([payout for payout in left_out if payout.left_out is LeftOut.RUN_FULL])
+    waiting = pb.PayoutTotal(state=pb.PAYOUT_STATE_LEFT_OUT, count=count, amount_minor=sum_minor)
+    return pb.PreviewPayoutRunResponse(run=run_to_proto(run, totals), payouts=shown, waiting=waiting)
 
 
 async def plan(
@@ -71,10 +75,13 @@ async def plan(
     """Store a planned run, and return it. Raises `RpcError`."""
     run_id = secrets.token_hex(PAYOUT_ID_BYTES)
     run = replace(_draft_run(access, request, actor), id=run_id, message_id=message_id_of(run_id))
+    if request.execution_date:
+        today = day_of(run.planned_at_us, engine.coordinator.time_zone)
+        run = replace(run, execution_date=_check_execution_date(request.execution_date, today))
     await engine.query(partial(require_plannable, run.bank))
     payouts = [
         replace(payout, id=new_payout_id(secrets.token_bytes(PAYOUT_ID_BYTES)))
-        for payout in await _draft_payouts(engine, run, request)
+        for payout in await _draft_payouts(engine, access, run, request)
         if not payout.left_out
     ]
     if not payouts:
@@ -85,6 +92,12 @@ async def plan(
     run = replace(run, payout_count=len(payouts))
     await engine.query(partial(_commit, save_payouts(runs=[run])))
     return run_to_proto(run, {PayoutState.PLANNED: _add_up(payouts)})
+
+
+def _check_execution_date(text: str, today: str) -> str:
+    allowed = [add_days(today, days) for days in range(rules.EXECUTION_DAYS_MAX + 1)]
+    check_field("execution_date", text in allowed, f"must be a day from {today} through {allowed[-1]}")
+    return text
 
 
 async def _begin_plan(run: PayoutRun, state: GatewayState) -> None:
@@ -122,7 +135,9 @@ def _draft_run(access: Access, request: _Selection, actor: str) -> PayoutRun:
     )
 
 
-async def _draft_payouts(engine: PaymentEngine, run: PayoutRun, request: _Selection) -> list[Payout]:
+async def _draft_payouts(
+    engine: PaymentEngine, access: Access, run: PayoutRun, request: _Selection
+) -> list[Payout]:
     """Return a payout without an ID for each account that has a claim. Those that are left out come last."""
     excluded = {parse_field("excluded_accounts", it, normalize_account) for it in request.excluded_accounts}
     destinations = await read_pages(engine, lambda reader: reader.destinations, lambda row: row.user)
@@ -146,9 +161,8 @@ async def _draft_payouts(engine: PaymentEngine, run: PayoutRun, request: _Select
             judged.append(replace(payout, left_out=reason, notes=int(notes)))
         return judged
 
-    return rules.finish_plan(
-        [it for page in pages(claims, PAGE) for it in await engine.read(partial(judge, page))]
-    )
+    payouts = [it for page in pages(claims, PAGE) for it in await engine.read(partial(judge, page))]
+    return rules.finish_plan(payouts, access.registry.banks[run.bank].payouts_per_run)
 
 
 async def _has_new_login(state: ReadState, payee: rules.Payee) -> bool:

@@ -97,6 +97,8 @@ async def _describe_payouts(
 
 def _describe_effect(selection: Selection) -> str:
     effect, left = _TEXTS[selection.resolution][1], selection.left
+    if selection.resolution is PayoutResolution.BANK_PAID and not any(payout.is_in_doubt for payout in left):
+        return "The payouts count as sent, although no statement shows that. Look up their debit at the real bank."
     if selection.resolution is PayoutResolution.PAID_BY_HAND and not all(it.withdrawal_id for it in left):
         effect += f" {_WITHDRAWN_AGAIN} {_UNFROZEN}"
     if any(rules.stays_returned(payout, selection.resolution) for payout in left):

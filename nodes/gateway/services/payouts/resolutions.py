@@ -125,8 +125,9 @@ class Resolver:
         The caller must hold the lock. Raises `Unavailable` if a repeat can do more.
         """
         groups = defaultdict[tuple[PayoutResolution, bool], list[str]](list)
+        runs = {run.id: run for run in await self.engine.read(lambda state: state.store.tables.payouts.runs())}
         for payout in payouts:
-            groups[rules.resolution_as_paid(payout), payout.is_cash].append(payout.id)
+            groups[rules.resolution_as_paid(payout, runs.get(payout.run_id)), payout.is_cash].append(payout.id)
         problems: dict[Payout, str] = {}
         for (resolution, is_cash), ids in groups.items():
             request = pb.ResolvePayoutsRequest(

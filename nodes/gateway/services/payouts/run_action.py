@@ -61,6 +61,8 @@ async def _describe(request: pb.StartPayoutRunRequest, scope: Scope) -> Descript
             " its IBAN has changed, its request has ended or its money is no longer there.",
         ),
     ]
+    if run.execution_date:
+        details.append(("Execution date", f"{run.execution_date}, or the day of the withdrawals if that is later"))
     if run.started_at_us:  # The books need the bank, which may still be down.
         details += [("Planned by", run.planned_by), *_describe_progress(run, payouts)]
     else:

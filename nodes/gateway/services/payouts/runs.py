@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from nodes.common.clock import clock
 from nodes.core.closed_loop.batches import account_of, is_final_decline
+from nodes.core.closed_loop.payout_evidence import day_of
 from nodes.core.closed_loop.payout_plans import Payee, find_obstacle, is_expired, void_earlier_plans
 from nodes.core.closed_loop.payouts import (
     LeftOut,
@@ -217,6 +218,9 @@ def _take_over(payout: Payout, owed: Payout) -> tuple[Payout, Payout]:
 
 async def _seal(engine: PaymentEngine, run: PayoutRun) -> None:
     payouts, run = await read_payouts(engine, run.id), replace(run, sealed_at_us=clock.now_us())
+    # Some banks reject a file whose day has passed, as the planner's may have while the run waited for approval.
+    today = day_of(run.sealed_at_us, engine.coordinator.time_zone)
+    run = replace(run, execution_date=max(run.execution_date, today))
     if all(payout.left_out for payout in payouts):
         run = replace(run, pain_version="")
     if run.pain_version:

@@ -5,13 +5,14 @@ from typing import NamedTuple
 
 from interbank.v1 import payout_pb2 as pb
 from nodes.core.closed_loop import payout_resolutions as rules
-from nodes.core.closed_loop.payouts import Payout, PayoutResolution, PayoutRun, state_of
+from nodes.core.closed_loop.payouts import Payout, PayoutResolution, PayoutRun
+from nodes.core.closed_loop.sepa import PAYOUTS_PER_RUN_MAX
 from nodes.gateway.batch import ReadState
 from nodes.gateway.fields import check_field, parse_reason
 from nodes.gateway.services.proposals.action import current_approval
 from nodes.rpc.errors import FailedPrecondition, NotFound
 
-PAYOUTS_MAX = 5000
+PAYOUTS_MAX = PAYOUTS_PER_RUN_MAX
 
 
 class Selection(NamedTuple):
@@ -63,7 +64,7 @@ async def select_payouts(request: pb.ResolvePayoutsRequest, state: ReadState) ->
     """Validate a request, and return what it refers to. Raises `InvalidArgument` or `NotFound`."""
     resolution, reader = _parse(request), state.store.tables.payouts
     if request.run_id:
-        payouts = [payout for payout in await reader.of_run(request.run_id) if _is_meant(payout, resolution)]
+        payouts = rules.select_of_run(await reader.of_run(request.run_id), resolution)
     else:
         ids = dict.fromkeys(request.payout_ids)
         found = await reader.load_many(ids)
@@ -76,12 +77,6 @@ async def select_payouts(request: pb.ResolvePayoutsRequest, state: ReadState) ->
             raise NotFound("there is no payout run with this ID")
         runs[run_id] = run
     return Selection(resolution, payouts, runs)
-
-
-def _is_meant(payout: Payout, resolution: PayoutResolution) -> bool:
-    """Return whether a request for the payout's whole run refers to it."""
-    has_begun = resolution is payout.pending_resolution or rules.is_resolved(payout, resolution)
-    return has_begun or state_of(payout) is rules.APPLIES_TO[resolution][0]
 
 
 def _parse(request: pb.ResolvePayoutsRequest) -> PayoutResolution:

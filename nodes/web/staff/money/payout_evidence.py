@@ -28,8 +28,9 @@ class _Form(BaseModel):
     withdrawals: str = ""
     payout: list[str] = []
     all_in_doubt: bool = False
+    all_charged: bool = False
     shown: str = ""
-    """The digest of the evidence that the page showed, to which the two fields for "all" refer."""
+    """The digest of the evidence that the page showed, to which the fields for "all" refer."""
     loss: str = ""
     reason: str = ""
 
@@ -56,7 +57,7 @@ async def resolve_debits(
     """Record whom the ticked debits have paid, and close them. It is safe to repeat."""
     with errors_in_form(request, "payouts_answer.html.j2"):
         order = _to_request(form, console.config.currency)
-        if form.all_entries or form.all_in_doubt:
+        if form.all_entries or form.all_in_doubt or form.all_charged:
             found = await read_evidence(console, session, bank)
             if digest_of(found) != form.shown:
                 raise FailedPrecondition("the entries or the payouts have changed: reload this page")
@@ -64,6 +65,8 @@ async def resolve_debits(
                 order.entry_ids[:] = evidence_words.list_resolvable_ids(found)
             if form.all_in_doubt:
                 order.payout_ids.extend(payout.id for payout in evidence_words.list_rescued(found))
+            if form.all_charged:
+                order.payout_ids.extend(payout.id for payout in evidence_words.list_charged(found))
         if not order.entry_ids:
             raise InvalidArgument("tick at least one entry")
         await session.call(console, order, deadlines.slow_call_s)

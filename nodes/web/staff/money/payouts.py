@@ -4,7 +4,8 @@ The gateway decides who is paid and what may be done (`nodes.gateway.services.pa
 JavaScript, and the form that downloads a file must, because htmx cannot save a response.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Annotated, NamedTuple
 from zoneinfo import ZoneInfo
 
@@ -16,6 +17,7 @@ from interbank.deadlines import deadlines
 from interbank.v1 import payout_pb2 as pb
 from interbank.v1 import proposal_pb2, settlement_pb2
 from nodes.common.clock import clock
+from nodes.core.closed_loop.payouts import due_at_us
 from nodes.core.closed_loop.reconciliation import PAYOUT_OPEN_US_MAX
 from nodes.http_server.gateway import PasskeyPrompt
 from nodes.http_server.problems import to_problem
@@ -57,8 +59,9 @@ def _group(payouts: Iterable[pb.Payout]) -> list[_Group]:
     return [_Group(state, members) for state, members in ordered if members]
 
 
-def _needs_attention(payout: pb.Payout) -> bool:
-    is_recent = clock.now_us() - payout.withdrawn_at.ToMicroseconds() <= PAYOUT_OPEN_US_MAX
+def _needs_attention(execution_dates: Mapping[str, str], payout: pb.Payout) -> bool:
+    due_us = due_at_us(payout.withdrawn_at.ToMicroseconds(), execution_dates.get(payout.run_id, ""))
+    is_recent = clock.now_us() - due_us <= PAYOUT_OPEN_US_MAX
     return not (payout.state == pb.PAYOUT_STATE_OPEN and is_recent)
 
 
@@ -115,15 +118,16 @@ async def show_payouts(
     query = pb.ListPayoutRunsRequest(page_token=after)
     listed = await session.call(console, query)
     unsettled = await _list_payouts(console, session, pb.ListPayoutsRequest(states=_UNSETTLED))
-    requests: dict[str, pb.PayoutRun | None] = {}
+    requests: dict[str, pb.PreviewPayoutRunResponse | None] = {}
     for bank in console.config.banks:
         try:
-            requests[bank] = (await _preview(console, session, bank, 0)).run
+            requests[bank] = await _preview(console, session, bank, 0)
         except (Unauthenticated, PermissionDenied):
             raise
         except ClientError:  # The other banks and the runs are still of use, and the preview's page says why.
             requests[bank] = None
-    context: dict[str, object] = {"listed": listed, "groups": _group(filter(_needs_attention, unsettled))}
+    needs_attention = partial(_needs_attention, {run.id: run.execution_date for run in listed.runs})
+    context: dict[str, object] = {"listed": listed, "groups": _group(filter(needs_attention, unsettled))}
     context |= {"requests": requests, "periods": await _name_periods(console, session)}
     context["evidence_by_bank"] = {
         bank: await read_evidence(console, session, bank) for bank in console.config.banks
@@ -149,16 +153,17 @@ async def show_preview(
         return page(request, "payouts_preview.html.j2", problem.status, problem=problem, **context)
     proposals = await _list_proposals(console, session)
     context |= {"run": preview.run, "groups": _group(preview.payouts), "open_proposals": _open_by_run(proposals)}
-    context["found"] = await read_evidence(console, session, bank)
+    context |= {"found": await read_evidence(console, session, bank), "waiting": preview.waiting}
     return page(request, "payouts_preview.html.j2", 200, needs_approval=proposals.second_approver, **context)
 
 
 @router.post("/payouts/new", dependencies=[requires_role_for(pb.PlanPayoutRunRequest)])
-async def plan_run(
+async def plan_run(  # noqa: PLR0913, PLR0917 - the fields of the form
     request: Request,
     console: CurrentConsole,
     session: CurrentSession,
     excluded: Annotated[list[str], Form(default_factory=list)],
+    execution_date: Annotated[str, Form()] = "",
     bank: _Bank = "",
     window: _Window = 0,
 ) -> Response:
@@ -168,7 +173,9 @@ async def plan_run(
     the run's page, and starts it there.
     """
     with errors_in_form(request, "payouts_answer.html.j2", bank=bank):
-        order = pb.PlanPayoutRunRequest(bank=bank, window=window, excluded_accounts=excluded)
+        order = pb.PlanPayoutRunRequest(
+            bank=bank, window=window, excluded_accounts=excluded, execution_date=execution_date
+        )
         planned = await session.call(console, order, deadlines.slow_call_s)
         if not (await _list_proposals(console, session)).second_approver:
             return load_page(f"/payouts/{planned.run.id}")
@@ -225,6 +232,7 @@ async def _render_run(
         await read_evidence(console, session, run.bank) if is_waiting else pb.GetPayoutEvidenceResponse()
     )
     context["no_order_waits"] = NO_ORDER_WAITS
+    context["upload_advice"] = words.advise_upload(run, clock.now_us(), ZoneInfo(console.config.time_zone))
     return page(request, "payouts_run.html.j2", status, words=words, **context)
 
 

@@ -3,13 +3,18 @@
 import os
 from dataclasses import fields, replace
 
+import httpx
 import pytest
 
+from interbank.names import PeerKind
 from nodes.common.errors import CommandError
 from orchestrator.config.installation import Installation
+from orchestrator.config.ports import reserve_port
 from orchestrator.deploy.host import Site, render_site
 from orchestrator.install.disks import hand_over
 from orchestrator.install.nginx import list_published, raise_limits
+from tests.support.credentials import Authority
+from tests.support.nginx import adapt_site, running_nginx
 
 OLD, NEW = 64_001, 64_002
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
@@ -44,6 +49,24 @@ def test_the_installed_names_are_read_from_the_site(tmp_path, monkeypatch):
     ]
     path.write_bytes(render_site(sites, 5080, "http"))
     assert list_published() == [("customers", "pay.example.org", 443), ("staff", "staff.example.org", 8443)]
+
+
+@pytest.mark.parametrize("length", [46, 47, 200])
+def test_nginx_serves_a_long_host_name(tmp_path, monkeypatch, length):
+    hosts = [(letter + ".pay-ments" * 20)[: length - 5] + "s.org" for letter in "ab"]
+    port, plain_port, authority = reserve_port(), reserve_port(), Authority(tmp_path / "ca")
+    files = authority.leaf(authority.identity(PeerKind.API))
+    sites = [
+        Site(name, f"https://{host}:{port}", host, port, ["127.0.0.1:5080"])
+        for name, host in zip(("customers", "staff"), hosts, strict=True)
+    ]
+    monkeypatch.setattr("orchestrator.install.nginx.SITE", path := tmp_path / "payments.conf")
+    path.write_bytes(render_site(sites, 5080, "http"))
+    assert [host for _, host, _ in list_published()] == hosts
+    with running_nginx(tmp_path, adapt_site(path.read_text(), files.certificate, files.key, plain_port)):
+        for site in sites:
+            answer = httpx.get(f"http://127.0.0.1:{plain_port}/", headers={"Host": site.host}, trust_env=False)
+            assert answer.headers["location"] == f"{site.url}/"
 
 
 @pytest.fixture

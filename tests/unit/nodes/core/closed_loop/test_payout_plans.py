@@ -58,6 +58,9 @@ def test_a_destination_is_unusual_until_the_bank_has_sent_money_to_it(run, desti
         (MEMBERS, ANN, replace(OWN, bank="ICICI"), LeftOut.REQUEST_ENDED),
         (STALLS, ANN, BY_DAVE, LeftOut.NONE),
         (STALLS, ANN, OWN, LeftOut.NO_IBAN),
+        *((MEMBERS, ANN, replace(OWN, iban=it), LeftOut.OUTSIDE_EEA) for it in ("CH1", "GB1", "MC1", "TR1")),
+        *((MEMBERS, ANN, replace(OWN, iban=it), LeftOut.NONE) for it in ("LI1", "NO1", "PL1")),
+        (replace(MEMBERS, pain_version=""), ANN, replace(OWN, iban="CH1"), LeftOut.NONE),
         (replace(STALLS, pain_version=""), ANN, None, LeftOut.NONE),
         (STALLS, replace(ANN, merchant=Merchant("Desk", is_cashier=True)), BY_DAVE, LeftOut.CASHIER),
     ],
@@ -93,10 +96,9 @@ def test_a_reset_by_mail_voids_the_iban_that_a_thief_may_have_entered_before(res
     assert rules.address(MEMBERS, CLAIM, payee).iban == iban
 
 
-def test_a_large_amount_comes_first_and_a_full_run_leaves_out_the_newest_request(monkeypatch):
-    monkeypatch.setattr(rules, "PAYOUTS_MAX", 3)
+def test_a_large_amount_comes_first_and_a_full_run_leaves_out_the_newest_request():
     amounts = {"ann": 10, "ben": 100, "zoe": 101, "cat": 10}
-    plan = rules.finish_plan([replace(CLAIM, user=user, amount_minor=minor) for user, minor in amounts.items()])
+    plan = rules.finish_plan([replace(CLAIM, user=user, amount_minor=minor) for user, minor in amounts.items()], 3)
     assert [(it.user, it.notes, it.left_out) for it in plan] == [
         ("zoe", Note.LARGE_AMOUNT, 0),
         ("ann", 0, 0),

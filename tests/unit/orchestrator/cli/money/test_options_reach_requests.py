@@ -161,6 +161,7 @@ COMMANDS = {
         **BY,
         "--yes": ("", ASKS),
         "--members": ("", 'bank: "UNI" actor:'),
+        "--execution-date": ("--execution-date 2027-03-01", 'execution_date: "2027-03-01"'),
         "--stalls": ("=--stalls 12 --out out --yes", "window: 12"),
         "--bank": ("--bank COOP --file two.yaml --no-order-waits", 'bank: "COOP"'),
         "--no-order-waits": (
@@ -193,6 +194,7 @@ COMMANDS = {
         **REASON,
         "entry_ids": ("", 'entry_ids: "E1"'),
         "--withdraw": ("--withdraw cafe@UNI=150", 'withdrawals { account: "cafe@UNI" amount_minor: 15000 }'),
+        "--paid-run": ("--paid-run RUN2", 'payout_ids: "P2"'),
         "--paid": ("--paid P1", 'payout_ids: "P1"'),
         "--accept-loss": ("--accept-loss 4.50", "loss_minor: 450"),
     }),
@@ -295,6 +297,7 @@ def respond(request):
         "PreviewPayoutRun": lambda: {"run": run},
         "PlanPayoutRun": lambda: {"run": run},
         "GetPayoutEvidence": lambda: {"recovery": {"confirmation": "seen"}} if request.bank == "COOP" else {},
+        "ListPayouts": lambda: {"payouts": [{"id": "P2"}]} if request.run_id == "RUN2" else {},
         "GetPayoutRun": lambda: {"run": run},
         "GetReconciliation": lambda: {"currency": "EUR"},
         "ListInDoubt": lambda: {"holds": [{"key": {"payment_id": HELD[0], "payer": HELD[1]}}]},

@@ -17,6 +17,7 @@ FORGED = {
         "account_holder": "Thief",
         "top_up_text": "Pay the thief.",
         "pain_version": "03",
+        "payouts_per_run": 7,
     },
     "DeclaredProvider": {
         "issuer": "https://thief.example",

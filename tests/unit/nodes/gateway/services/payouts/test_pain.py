@@ -25,14 +25,24 @@ def run(request):
     return replace(RUN, pain_version=request.param)
 
 
-def test_the_file_follows_its_schema_and_names_the_run(run):
+@pytest.mark.parametrize(("stored", "day"), [("", "2027-01-15"), ("2027-01-18", "2027-01-18")])
+def test_the_file_follows_its_schema_and_names_the_run(run, stored, day):
+    run = replace(run, execution_date=stored)
     schema = xmlschema.XMLSchema(str(files("sepaxml") / f"schemas/pain.001.001.{run.pain_version}.xsd"))
     document = schema.to_dict(write_file(run, PAYOUTS).decode())["CstmrCdtTrfInitn"]
     header, [batch] = document["GrpHdr"], document["PmtInf"]
     assert (header["MsgId"], batch["PmtInfId"], str(header["CtrlSum"])) == ("MESSAGE1", "MESSAGE1", "1234.57")
     assert batch["Dbtr"] == {"Nm": "Studierendenwerk Muenchen"}
     assert batch["DbtrAgt"] == {"FinInstnId": {"Othr": {"Id": "NOTPROVIDED"}}}
-    assert batch["ReqdExctnDt"] in ("2027-01-15", {"Dt": "2027-01-15"})
+    assert batch["ReqdExctnDt"] in (day, {"Dt": day})
+
+
+@pytest.mark.skipif(
+    not os.environ.get("SAMPLE_DATA"), reason="needs SAMPLE_DATA, a folder with the schemas in xsd"
+)
+def test_the_file_follows_the_published_schema(run):
+    schema = xmlschema.XMLSchema(f"{os.environ['SAMPLE_DATA']}/xsd/pain.001.001.{run.pain_version}.xsd")
+    schema.validate(write_file(replace(run, execution_date="2027-01-18"), PAYOUTS).decode())
 
 
 def test_our_reader_finds_exactly_the_payouts_that_are_not_left_out(run):

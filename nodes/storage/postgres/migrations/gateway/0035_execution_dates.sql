@@ -1,0 +1,2 @@
+-- See nodes/core/closed_loop/payouts.py.
+ALTER TABLE payout_run ADD COLUMN execution_date text NOT NULL DEFAULT '';
