@@ -147,6 +147,10 @@
     const submission = new Submission();
     const wasUnanswered = Boolean(form.querySelector(".unanswered"));
     let isOpen = true;
+    // A page that is being replaced can still get the outcome, which nobody would then see.
+    let isLeaving = false;
+    const noteLeaving = () => (isLeaving = true);
+    window.addEventListener("beforeunload", noteLeaving);
     remember(form, true);
     enter("sending");
     try {
@@ -159,7 +163,8 @@
       else isOpen = response.status >= 500;
       return response;
     } finally {
-      remember(form, isOpen);
+      window.removeEventListener("beforeunload", noteLeaving);
+      remember(form, isOpen || isLeaving);
       enter("");
     }
   };
