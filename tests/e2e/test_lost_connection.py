@@ -7,16 +7,16 @@ turns the second approver on.
 import json
 import re
 from itertools import count
-from typing import NamedTuple
 
 import pytest
-from playwright.sync_api import Locator, expect
+from playwright.sync_api import expect
 
 from interbank import MandateTerms
 from nodes.core.closed_loop.top_up import reference_of
 from nodes.security.passwords import hash_password
 from tests.support import camt
-from tests.support.browser import PHONE, Device, button, is_submission, look_at
+from tests.support.browser import PHONE, Device, button, look_at
+from tests.support.lost_connection import FAULTS, Form, lose, press_despite, wait_for_outcome
 from tests.support.running_cluster import RunningCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
@@ -44,17 +44,8 @@ def cluster(tmp_path_factory):
             cluster.client("alice") as cluster.alice,
             cluster.client("desk") as cluster.desk,
         ):
-            cluster.passkeys, cluster.booked = {}, []
+            cluster.passkeys, cluster.booked, cluster.windows = {}, [], count(1)
             yield cluster
-
-
-class Form(NamedTuple):
-    """A form that is filled in. Its ``button`` changes a balance in `read_balances` by ``amount``."""
-
-    button: Locator
-    outcome: str
-    amount: int
-    has_passkey: bool = False
 
 
 class Site:
@@ -161,6 +152,13 @@ class Site:
         self.cluster.desk.pay("desk@HDFC", "alice@HDFC", str(self.amount), "INR")
         return self.fill(self.open("dave", "/drawers/desk@HDFC"), "Confirm", "Recorded the cash")
 
+    def larger_float(self):
+        page = self.open("dave", "/drawers/desk@HDFC?resize=true")
+        float_minor = int(page.locator("[name=previous_minor]").input_value())
+        form = self.fill(page, "Confirm", "Changed the float")
+        page.locator("[name=amount]").fill(str(float_minor // 100 + self.amount))
+        return form
+
     def list_of_deposits(self):
         form = self.open("dave", "/top-ups").locator("form:has([name=is_cash])")
         form.get_by_label("Name of the list").fill(f"allowance-{self.amount}")
@@ -202,42 +200,13 @@ class Site:
         return self.fill(self.open_with_passkey("olga", link), "Accept", "has taken effect", has_passkey=True)
 
 
-FAULTS = "request lost", "answer lost", "offline"
 FORMS = [
     *(Site.transfer, Site.printed_code_with_passkey, Site.printed_code_with_login),
     *(Site.request, Site.request_with_passkey, Site.request_with_login),
     *(Site.cash_desk, Site.refund, Site.capture, Site.charge, Site.undo),
     *(Site.deposit, Site.withdrawal_with_passkey, Site.reversal, Site.hand_in, Site.list_of_deposits),
-    *(Site.statement, Site.assignment),
+    *(Site.larger_float, Site.statement, Site.assignment),
 ]
-
-
-class Network:
-    """Swallows the requests that would move money, without closing their connections, until it is repaired."""
-
-    def __init__(self, form, loses_answer):
-        self.page, self.swallowed = form.button.page, []
-        self._form, self._loses_answer, self._is_broken = form, loses_answer, True
-        self.page.route("**/*", self._route)
-
-    def _route(self, route):
-        is_confirmed = "x-passkey-credential" in route.request.headers or not self._form.has_passkey
-        if not (self._is_broken and is_submission(route.request) and is_confirmed):
-            route.continue_()
-            return
-        if self._loses_answer and not self.swallowed:
-            cookies = self.page.context.cookies()
-            route.fetch()
-            self.page.context.clear_cookies()  # They were part of the answer.
-            self.page.context.add_cookies(cookies)
-        self.swallowed.append(route)
-
-    def wait_for_loss(self):
-        while not self.swallowed:
-            self.page.wait_for_timeout(20)  # Playwright runs a route's handler only during one of its calls.
-
-    def repair(self):
-        self._is_broken = False
 
 
 def read_balances(cluster):
@@ -249,48 +218,58 @@ def moved_since(cluster, before):
     return max(abs(new - old) for new, old in zip(read_balances(cluster), before, strict=True)) / 100
 
 
-def wait_for_outcome(form):
-    page = form.button.page
-    outcome = page.locator("h1, .receipt, #last-sale, .notice.green").filter(has_text=form.outcome).first
-    for _ in range(30):
-        page.clock.fast_forward(8000)
-        try:
-            return expect(outcome).to_be_visible(timeout=1000)
-        except AssertionError:
-            continue
-    pytest.fail(f"no outcome: {page.locator('body').inner_text()}")
-
-
-def lose(form, is_answer):
-    """Press the button, and require that within ten seconds the page shows only that it is checking."""
-    network = Network(form, is_answer)
-    form.button.click()
-    network.wait_for_loss()
-    expect(network.page.locator(".leave:visible")).to_have_count(0)
-    network.page.clock.fast_forward(9000)
-    expect(network.page.locator("#checking .while-online")).to_be_visible()
-    expect(network.page.locator("a:visible, button:visible")).to_have_count(0)
-    return network
-
-
 def send_despite(cluster, form, fault):
-    page, before = form.button.page, read_balances(cluster)
-    expect(form.button).to_be_enabled()
-    if fault == "offline":
-        page.context.set_offline(True)
-        form.button.click()
-        expect(page.locator("#checking .while-offline")).to_be_visible()
-        page.context.set_offline(False)
-    else:
-        lose(form, is_answer=fault == "answer lost").repair()
-    wait_for_outcome(form)
-    assert moved_since(cluster, before) == form.amount
+    before = read_balances(cluster)
+    press_despite(form, fault, lambda: moved_since(cluster, before) == form.amount)
 
 
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("open_form", FORMS, ids=lambda method: method.__name__)
 def test_a_form_finds_its_outcome_and_moves_the_money_once(cluster, open_page, open_form, fault):
     send_despite(cluster, open_form(Site(cluster, open_page)), fault)
+
+
+def open_account(site, *options):
+    """Return the name of a new user, to whom alice has paid the site's amount."""
+    site.cluster.run("user", "add", name := f"user{site.amount}", "--invite", "--account=HDFC", *options)
+    assert site.cluster.alice.pay("alice@HDFC", f"{name}@HDFC", str(site.amount), "INR").outcome == "committed"
+    return name
+
+
+def list_withdrawals(cluster, name):
+    payments = cluster.report("payment", "ls", f"--of={name}")["payments"]
+    return [int(it["amount_minor"]) / 100 for it in payments if "withdraw" in it["kind"].lower()]
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_member_leaves_once(cluster, open_page, fault):
+    name = open_account(site := Site(cluster, open_page))
+    page = site.open("dave", "/users/_leave/list")
+    page.get_by_label("Paste the list").fill(name)
+    button(page, "Preview").click()
+    expect(button(page, "Confirm")).to_be_visible()
+    form = site.fill(page, "Confirm", "1 member has left")
+    press_despite(form, fault, lambda: list_withdrawals(cluster, name) == [site.amount])
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_run_starts_once_and_its_window_is_settled_once(cluster, open_page, fault):
+    site = Site(cluster, open_page)
+    name = open_account(site, f"--merchant=Stall {site.amount}")
+    cluster.run("user", "iban", name, "--set=NL91ABNA0417164300", "--account-holder=Stall")
+    assert cluster.alice.pay("alice@ICICI", "shop@HDFC", str(site.amount), "INR").outcome == "committed"
+    cluster.run("settlement", "close", str(window := next(cluster.windows)))
+
+    page = site.open("dave", f"/payouts/new?bank=HDFC&window={window}")
+    page.route("**/progress", lambda route: route.abort())  # It would find the outcome before the form does.
+    button(page, "Plan the run").click()
+    form = Form(button(page, "Start the run"), "The spreadsheet of the transfers", site.amount)
+    press_despite(form, fault, lambda: list_withdrawals(cluster, name) == [site.amount])
+
+    page = site.open("dave", f"/settlement/{window}")
+    page.get_by_label("Reference").fill("RTGS")
+    form = Form(button(page, f"Settle window {window}"), "ICICI paid HDFC", site.amount)
+    press_despite(form, fault, lambda: cluster.report("settlement", "show", str(window))["state"] == "settled")
 
 
 def test_the_notices_are_german_and_fit_a_phone(cluster, open_page):
@@ -317,15 +296,27 @@ def test_the_error_page_of_a_proxy_is_no_outcome(cluster, open_page):
 def test_a_form_that_is_reloaded_before_its_answer_keeps_its_payment_id(cluster, open_page, open_form):
     form = open_form(Site(cluster, open_page))
     page, before = form.button.page, read_balances(cluster)
-    lose(form, is_answer=True).repair()
+    network = lose(form, is_answer=True)
     page.reload()
     expect(page.locator(".unanswered")).to_be_visible()
+    network.repair()
     form.button.click()
     wait_for_outcome(form)
     assert moved_since(cluster, before) == form.amount
     page.reload()
     expect(form.button).to_be_visible()
     expect(page.locator(".unanswered")).to_have_count(0)
+
+
+def test_an_outcome_that_arrives_while_the_page_is_being_reloaded_is_not_lost(cluster, open_page):
+    form = Site(cluster, open_page).deposit()
+    page = form.button.page
+    network = lose(form, is_answer=True)
+    page.evaluate("dispatchEvent(new Event('beforeunload'))")  # The new page takes long to come.
+    network.repair()
+    wait_for_outcome(form)
+    page.reload()
+    expect(page.locator(".unanswered")).to_be_visible()
 
 
 def test_a_reloaded_refund_form_warns_of_the_same_refund(cluster, open_page):

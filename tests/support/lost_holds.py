@@ -7,8 +7,8 @@ HOLDS = {"ICICI": ("alice", "@HDFC/INR"), "HDFC": ("@ICICI/INR", "bob")}
 """The accounts of each bank's hold for a payment of ₹7 whose decision was lost with the gateway's database."""
 
 
-def insert_holds(cluster):
-    key = f"x'{LOST.replace('-', '')}', 'alice', 1"
+def insert_holds(cluster, payment_id=LOST):
+    key = f"x'{payment_id.replace('-', '')}', 'alice', 1"
     for bank, (debit, credit) in HOLDS.items():
         alter(
             cluster.folder / "state" / f"{bank}.db",
