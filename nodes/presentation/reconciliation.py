@@ -129,6 +129,7 @@ ITEM_KINDS = {
     "unsettled_debt": "Debt or claim not yet settled",
     "settlement_in_transit": "Settlements in transit: recorded or transferred, but not yet both",
     "settlement_entry": "Settlement on the bank account",
+    "changed_since_signed": "Changed since it was signed",
 }
 """The label of every `ReconciliationItemKind`."""
 
@@ -203,9 +204,9 @@ class Report:
 
     @property
     def amounts_minor(self) -> dict[str, int]:
-        """The amount of each of the `LINES`."""
+        """The amount of each of the `LINES`. A signature lacks any line that a later release has added."""
         by_code = {line.code: line.amount_minor for line in self.figures.lines}
-        return {name: by_code[line_code(name)] for name in LINES}
+        return {name: by_code.get(line_code(name), 0) for name in LINES}
 
     @property
     def wordings(self) -> dict[str, Wording]:
@@ -324,10 +325,12 @@ class Report:
     def lacks_statements(self) -> bool:
         """Whether a statement must still be uploaded. The present may lag by as many days as `status` allows."""
         figures = self.figures
+        if figures.window:
+            return any(found.kind == pb.SIGNING_OBSTACLE_KIND_MISSING_STATEMENTS for found in figures.obstacles)
         if not figures.first_date:
             return bool(figures.iban)
         imported, last_day = date.fromisoformat(figures.imported_through), date.fromisoformat(figures.last_date)
-        return imported < last_day if figures.window else is_statement_overdue(imported, last_day)
+        return is_statement_overdue(imported, last_day)
 
     def to_json(self) -> dict[str, object]:
         """Return the figures, with the amount of each line under its name. Amounts are in minor units."""

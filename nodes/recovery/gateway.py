@@ -30,6 +30,7 @@ from nodes.recovery.manifest import Backup
 from nodes.recovery.payouts import Doubt, doubt_lost_payouts, list_doubts, trace_dropped
 from nodes.recovery.replay import Heads, TrustedLog, next_timeline, raise_epoch, replay_log
 from nodes.recovery.rescue import BuildTrial, Rescue
+from nodes.recovery.signatures import list_unsigned
 from nodes.recovery.survey import Ledger, abandoned, examine_authentic_logs, find_proven_loss
 from nodes.recovery.truncation import record_truncation
 from nodes.storage.commit_log import LogFault
@@ -83,6 +84,8 @@ class GatewayRecoveryResult(Struct, kw_only=True):
     """Maps the number of each settlement window that replaces lost windows to whether it is settled."""
     without_password: list[str] = []
     payouts_in_doubt: list[Doubt] = []
+    unsigned: list[str] = []
+    """If the log may be incomplete, the periods whose signatures are lost if they had any."""
 
 
 class Start(Struct):
@@ -220,6 +223,7 @@ async def complete_history(
         dropped, copied = trace_dropped(rescue.dropped_postings()), start.copied.head.last_sequence
         await doubt_lost_payouts(store, copied, dropped, witnesses.ledgers, result.ends_at_us)
         result.payouts_in_doubt = await list_doubts(store)
+        result.unsigned = await list_unsigned(store, order.time_zone)
 
     # A new timeline makes the gateway write its whole log again, which is needless if the old one can continue.
     is_intact = start.log and not any(log.fault is LogFault.DAMAGED for log in start.logs)

@@ -57,6 +57,7 @@ from nodes.recovery.gateway import WENT_BACK_NOTE, GatewayRecovery, read_action_
 from nodes.recovery.manifest import Backup
 from nodes.recovery.payouts import Doubt, list_doubts, take_payouts_back
 from nodes.recovery.replay import next_timeline, raise_epoch
+from nodes.recovery.signatures import take_signatures_back
 from nodes.recovery.truncation import record_truncation
 from nodes.storage.copy import current_totals
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
@@ -67,6 +68,7 @@ from nodes.storage.gateway_tables import (
     PROPOSAL,
     REAL_ACCOUNT,
     RECENT_COMMIT,
+    SIGNATURE,
     TRUNCATION,
     WEBHOOK_ENDPOINT,
     with_serial,
@@ -118,6 +120,10 @@ class StepBack(Struct, kw_only=True):
     """The earliest booking date of those transfers, which is usually days before they were recorded."""
     undismissed: list[str] = []
     """The amount and the booking date of each bank transfer whose dismissal is undone."""
+    lost_signatures: list[str] = []
+    """The window, the bank and the signer of each reconciliation that was signed later."""
+    unsigned: list[str] = []
+    """With ``known_until_us``, the periods whose signatures may have been in the lost part of that history."""
     payouts_in_doubt: list[Doubt] = []
     dropped_payout_runs: list[str] = []
     """The runs that were started later, and that nobody has downloaded."""
@@ -460,6 +466,11 @@ async def _take_transfers_back(back: _Histories, table: str) -> None:
         back.result.transfers_known_until_us = back.saved_at_us if back.saved_at_us <= back.at_us else 0
 
 
+async def _take_signatures_back(back: _Histories, _: str) -> None:
+    zone = back.order.time_zone
+    back.result.lost_signatures = await take_signatures_back(back.store, back.latest, back.at_us, zone)
+
+
 async def _take_payouts_back(back: _Histories, _: str) -> None:
     store, result = back.store, back.result
     for user in await take_payouts_back(store, back.latest, back.at_us, back.sequence):
@@ -535,6 +546,7 @@ TABLE_RULES: Mapping[str, Source | _Rule] = {
     WEBHOOK_ENDPOINT: _take_endpoints_back,
     **dict.fromkeys((REAL_ACCOUNT, CORRECTION), _keep_if_saved_in_time),
     BANK_TRANSFER: _take_transfers_back,
+    SIGNATURE: _take_signatures_back,
     **dict.fromkeys((PAYOUT_DESTINATION, PAYOUT_RUN), _empty),  # The next rule fills them.
     PAYOUT: _take_payouts_back,
     TRUNCATION: _add_truncation,  # Only a recovery writes this table, so all of its rows are kept.

@@ -388,6 +388,7 @@ class _Attempt:
                 repeated = await store.read_decisions(end.last_sequence, (await store.chain_head()).last_sequence)
         if (history := self._result.gateway) and (history.losses or not order.heads.are_in_place):
             self._result.step_back.known_until_us = history.ends_at_us
+            self._result.step_back.unsigned = history.unsigned
         self._result.gateway = None
         self._dropped.append(partial(_read_postings, source, end, {found.transaction.key for found in repeated}))
         self._result.dropped.add(self._dropped[-1](), are_grouped=True)

@@ -38,6 +38,7 @@ class WarningCode(StrEnum):
     CAP_NEARLY_REACHED = auto()
     SHORTFALL = auto()
     BANK_STATEMENT_OVERDUE = auto()
+    MONTH_UNSIGNED = auto()
     PAYOUT_OVERDUE = auto()
     PAYOUT_UNRESOLVED = auto()
     PAYOUT_MISMATCH = auto()
@@ -132,6 +133,7 @@ def read_warnings(status: "GetStatusResponse") -> list[NodeWarning]:
 REAL_MONEY_WARNINGS = (
     WarningCode.SHORTFALL,
     WarningCode.BANK_STATEMENT_OVERDUE,
+    WarningCode.MONTH_UNSIGNED,
     WarningCode.PAYOUT_OVERDUE,
     WarningCode.PAYOUT_UNRESOLVED,
     WarningCode.PAYOUT_MISMATCH,

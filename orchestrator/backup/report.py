@@ -22,6 +22,7 @@ _REVOKE_AGAIN = (
     "Any access that was revoked after the last surviving record, such as a password, a passkey or an API key, is"
     " valid again. Revoke it again, and revoke any certificate before the start."
 )
+_SIGN_AGAIN = "Once the records are complete, compare each with its printed page, and sign it again."
 _UPLOAD_AGAIN = (
     "Download the statements {} from the real bank, in the same kind of export as before, and upload them again."
     " No transfer is credited twice."
@@ -248,6 +249,11 @@ def _describe_step_back(back: StepBack) -> Iterator[str]:
         yield f"{problem}: {', '.join(names)}."
         yield f"  {remedy}."
     yield from _describe_transfers(back)
+    if back.lost_signatures:
+        yield "warning: these reconciliations were signed later, and are no longer signed:"
+        yield from (f"  {signature}" for signature in back.lost_signatures)
+        yield f"  {_SIGN_AGAIN}"
+    yield from _describe_unsigned(back.unsigned)
     yield from _describe_payouts(back)
     if back.unretired:
         yield f"warning: these banks were retired later, but return as members: {', '.join(back.unretired)}."
@@ -269,6 +275,13 @@ def _describe_transfers(back: StepBack) -> Iterator[str]:
     if back.undismissed:
         yield f"These bank transfers are no longer dismissed: {_first_names(back.undismissed)}."
         yield "  If staff have already sent one back or booked it by hand, it must not move money a second time."
+
+
+def _describe_unsigned(periods: Sequence[str]) -> Iterator[str]:
+    if periods:
+        yield "warning: these reconciliations are not signed. If staff had signed one, that signature is lost:"
+        yield f"  {'; '.join(periods)}"
+        yield f"  {_SIGN_AGAIN}"
 
 
 def _describe_payouts(back: StepBack) -> Iterator[str]:
@@ -314,6 +327,7 @@ def _describe_history(history: GatewayRecoveryResult) -> Iterator[str]:
         yield f"  {_UPLOAD_AGAIN.format('of those imports')}"
         yield "  Ask staff which payouts they have made since. `cluster payout check` lists what a run needs."
     yield from _describe_doubts(history.payouts_in_doubt, are_frozen=False)
+    yield from _describe_unsigned(history.unsigned)
     if history.committed:
         yield f"The banks' ledgers have added {pluralize(history.committed, 'later transaction')}."
     if names := history.without_password:

@@ -40,6 +40,10 @@ _WORDING: dict[str, tuple[str, str]] = {
     WarningCode.DISK_NEARLY_FULL: ("its disk is nearly full, so payments are refused", "Free some disk space."),
     WarningCode.SHORTFALL: ("the real money does not cover the balances", "Open Reconciliation in the console."),
     WarningCode.BANK_STATEMENT_OVERDUE: ("a bank statement is overdue", "Upload it under Top-ups in the console."),
+    WarningCode.MONTH_UNSIGNED: (
+        "a month has been unsigned for three weeks",
+        "Open Reconciliation in the console.",
+    ),
     WarningCode.PAYOUT_OVERDUE: ("a payout has been open for a week", "Open Payouts in the console."),
     WarningCode.PAYOUT_UNRESOLVED: ("a payout has come back, or is in doubt", "Open Payouts in the console."),
     WarningCode.PAYOUT_MISMATCH: ("a statement contradicts a payout", "Open Top-ups in the console at once."),

@@ -240,7 +240,7 @@ ACCESS = {
     "GET /account(|/live|/statement|/mandates.*|/requests)": CUSTOMER | AUDITOR,
     "(GET|POST) /account/.*|GET /(send|scan)": CUSTOMER,
     "GET /(reconciliation|payouts)(/.*)?": STAFF,
-    "POST /payouts/.*": OPERATOR,
+    "POST /(reconciliation|payouts)/.*": OPERATOR,
     "GET /(overview|payments|accounts|drawers|users|settlement|in-doubt|proposals|audit-log|top-ups)(/.*)?": STAFF,
     "(GET|POST) /(chaos|reversals|accounts|drawers|users|settlement|in-doubt|proposals|top-ups)(/.*)?": OPERATOR,
 }

@@ -19,6 +19,7 @@ from tests.support import camt
 from tests.support.browser import Device, button, look_at
 from tests.support.pages import HOSTILE
 from tests.support.running_cluster import call
+from tests.support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(400)]
 
@@ -106,9 +107,9 @@ def assert_prints_on_one_sheet(page):
     assert len(re.findall(rb"/Type /Page\b", pdf)) == 1
 
 
-def log_in(campus, page):
+def log_in(link, page):
     Device(page)
-    page.goto(campus.link)
+    page.goto(link)
     button(page, "Create a passkey").click()
     page.get_by_role("link", name="Log in").click()
     button(page, "Log in with a passkey").click()
@@ -125,16 +126,50 @@ def assert_names_the_missing_days_and_the_late_hand_in(page):
     expect(open_items(page, "cash_in_office").filter(has_text="Cash in the drawer")).to_contain_text(day(0))
 
 
+def sign_the_month(campus, open_page):
+    olga, omar = open_page(campus, "", "/login"), open_page(campus, "", "/login")
+    for name, page in ("olga", olga), ("omar", omar):
+        log_in(re.search(r"http\S+", campus.run("user", "add", name, "--role=operator", "--invite"))[0], page)
+    olga.goto("/reconciliation?window=1")
+    expect(olga.locator("#missing li")).to_have_id("missing-transfers")
+    look_at(olga, "reconciliation-unsigned")
+    olga.locator("[name=allow_unresolved]").check()
+    olga.locator("#sign button").click()
+    omar.goto(olga.locator("main a[href^='/proposals/']").first.get_attribute("href"))
+    expect(omar.locator("main")).to_contain_text("-€111.90")
+    look_at(omar, "reconciliation-proposal")
+    button(omar, "Accept").click()
+    wait_until(lambda: json.loads(campus.run("books", "1", "-o", "json"))["signature"], "the signature")
+
+
+def assert_a_late_fee_changes_only_the_present(campus, page):
+    def read_month():
+        page.goto("/reconciliation?window=1")
+        parts = page.locator("#signature, #surplus, #owed, #held, #explained, #count").all_inner_texts()
+        return parts, download(page), campus.run("books", "1")
+
+    signed = read_month()
+    expect(page.locator("#signature")).to_contain_text(re.compile("olga.*omar"))
+    expect(page.locator("#changed, #missing, #sign")).to_have_count(0)
+    upload(campus, camt.file_of(camt.booking(day(0), "-1.25", "Late fee"), opening="115.10"))
+    assert read_month() == signed
+    assert amounts(page, "changes") == ["-€113.15"]
+    assert_prints_on_one_sheet(page)
+    look_at(page, "reconciliation-signed")
+    expect(open_items(page, "other_debits").last).to_contain_text(re.compile("Changed since.* €1.25", re.DOTALL))
+    look_at(page, "reconciliation-signed-items")
+
+
 def test_a_treasurer_finds_a_skipped_day_a_fee_a_recall_a_forged_deposit_and_late_cash(campus, open_page):
     missing_days, page = play_the_month(campus), open_page(campus, "", "/login")
-    log_in(campus, page)
+    log_in(campus.link, page)
     page.goto("/settlement/1")
     page.get_by_role("link", name="Show the reconciliation").click()
 
     expect(page.locator("#surplus")).to_contain_text(re.compile("Shortfall -€91.90"))
     assert amounts(page, "owed", "held", "explained") == ["€257.00", "€165.10", "-€91.90"]
     expect(page.locator("#agreement")).to_be_visible()
-    expect(page.locator("#coverage")).to_contain_text(day(2))
+    expect(page.locator("#missing-statements")).to_contain_text(day(0))
     assert amounts(page, "cash_in_office") == ["€50.00"]
     expect(page.locator("#cash_in_drawers, #count li")).to_have_count(0)
     expect(page.locator("#negative-cash")).to_have_count(0)
@@ -182,3 +217,5 @@ def test_a_treasurer_finds_a_skipped_day_a_fee_a_recall_a_forged_deposit_and_lat
     page.goto("/reconciliation")
     assert page.locator("#negative-cash").inner_text() in campus.run("books")
     assert_prints_on_one_sheet(page)
+
+    sign_the_month(campus, open_page), assert_a_late_fee_changes_only_the_present(campus, page)

@@ -263,6 +263,13 @@ def reconciliations(clients):
 
 
 @observation
+def signed_reconciliation(clients):
+    books = clients.operator.call(GetReconciliationRequest(bank="ICICI", window=3), deadlines.slow_call_s)
+    assert books.signature.signed_by == "priya"
+    return {"date": books.signature.date, "lines": {line.code: line.amount_minor for line in books.lines}}
+
+
+@observation
 def payouts(clients):
     operator = clients.operator
     return {

@@ -389,6 +389,7 @@ HISTORY = [
     once("cafe-is-stall", change_user("cafe", merchant={"name": "Café"})),
     once("iban-of-cafe", command("user", "iban", "cafe", "--set=NL91ABNA0417164300", "--account-holder=Café")),
     Step("close-3", close_window(3)),
+    once("sign-3", command("books", "3", "--bank=ICICI", "--sign", "--yes", "--by=priya")),
     # The café's payout is sent, lena's is returned, mia's is put back, and mia asks again.
     once("stall-run", pay_out("--stalls=3", "--exclude=shop@HDFC"), Kind.WITHDRAWAL),
     once("add-lena", add_user("lena", "HDFC", 700), Kind.OPEN),

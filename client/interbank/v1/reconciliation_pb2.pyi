@@ -180,6 +180,8 @@ class _ReconciliationItemKindEnumTypeWrapper(google.protobuf.internal.enum_type_
     """The settlements whose transfers are not marked yet, less the marked transfers whose settlements are not recorded."""
     RECONCILIATION_ITEM_KIND_SETTLEMENT_ENTRY: _ReconciliationItemKind.ValueType  # 31
     """An entry that staff have marked as the transfer of a settlement."""
+    RECONCILIATION_ITEM_KIND_CHANGED_SINCE_SIGNED: _ReconciliationItemKind.ValueType  # 41
+    """The signed amount of the line, less the amount to which its other items now add up."""
 
 class ReconciliationItemKind(_ReconciliationItemKind, metaclass=_ReconciliationItemKindEnumTypeWrapper):
     """What an item of a reconciliation is."""
@@ -249,7 +251,87 @@ RECONCILIATION_ITEM_KIND_SETTLEMENT_IN_TRANSIT: ReconciliationItemKind.ValueType
 """The settlements whose transfers are not marked yet, less the marked transfers whose settlements are not recorded."""
 RECONCILIATION_ITEM_KIND_SETTLEMENT_ENTRY: ReconciliationItemKind.ValueType  # 31
 """An entry that staff have marked as the transfer of a settlement."""
+RECONCILIATION_ITEM_KIND_CHANGED_SINCE_SIGNED: ReconciliationItemKind.ValueType  # 41
+"""The signed amount of the line, less the amount to which its other items now add up."""
 Global___ReconciliationItemKind: typing_extensions.TypeAlias = ReconciliationItemKind
+
+class _SigningObstacleKind:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _SigningObstacleKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_SigningObstacleKind.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    SIGNING_OBSTACLE_KIND_UNSPECIFIED: _SigningObstacleKind.ValueType  # 0
+    SIGNING_OBSTACLE_KIND_DISAGREEMENT: _SigningObstacleKind.ValueType  # 1
+    """`explained_minor` differs from `surplus_minor`."""
+    SIGNING_OBSTACLE_KIND_MISSING_STATEMENTS: _SigningObstacleKind.ValueType  # 2
+    """The real account is not imported up to the window's last day."""
+    SIGNING_OBSTACLE_KIND_UNRESOLVED_GAPS: _SigningObstacleKind.ValueType  # 3
+    """Corrections up to the last day are not filled. `allow_unresolved` overrides this obstacle."""
+    SIGNING_OBSTACLE_KIND_UNRESOLVED_TRANSFERS: _SigningObstacleKind.ValueType  # 4
+    """Transfers up to the last day are in the unmatched list. `allow_unresolved` overrides this obstacle."""
+
+class SigningObstacleKind(_SigningObstacleKind, metaclass=_SigningObstacleKindEnumTypeWrapper):
+    """What prevents signing a reconciliation."""
+
+SIGNING_OBSTACLE_KIND_UNSPECIFIED: SigningObstacleKind.ValueType  # 0
+SIGNING_OBSTACLE_KIND_DISAGREEMENT: SigningObstacleKind.ValueType  # 1
+"""`explained_minor` differs from `surplus_minor`."""
+SIGNING_OBSTACLE_KIND_MISSING_STATEMENTS: SigningObstacleKind.ValueType  # 2
+"""The real account is not imported up to the window's last day."""
+SIGNING_OBSTACLE_KIND_UNRESOLVED_GAPS: SigningObstacleKind.ValueType  # 3
+"""Corrections up to the last day are not filled. `allow_unresolved` overrides this obstacle."""
+SIGNING_OBSTACLE_KIND_UNRESOLVED_TRANSFERS: SigningObstacleKind.ValueType  # 4
+"""Transfers up to the last day are in the unmatched list. `allow_unresolved` overrides this obstacle."""
+Global___SigningObstacleKind: typing_extensions.TypeAlias = SigningObstacleKind
+
+@typing.final
+class SigningObstacle(google.protobuf.message.Message):
+    """Something that is still missing before a reconciliation is signed."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: builtins.int
+    COUNT_FIELD_NUMBER: builtins.int
+    kind: Global___SigningObstacleKind.ValueType
+    """What is missing."""
+    count: builtins.int
+    """The number of unresolved gaps or transfers, and otherwise 0."""
+    def __init__(
+        self,
+        *,
+        kind: Global___SigningObstacleKind.ValueType = ...,
+        count: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["count", b"count", "kind", b"kind"]) -> None: ...
+
+Global___SigningObstacle: typing_extensions.TypeAlias = SigningObstacle
+
+@typing.final
+class ReconciliationSignature(google.protobuf.message.Message):
+    """Who has signed a reconciliation, and when."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SIGNED_BY_FIELD_NUMBER: builtins.int
+    ACCEPTED_BY_FIELD_NUMBER: builtins.int
+    DATE_FIELD_NUMBER: builtins.int
+    signed_by: builtins.str
+    """The user name of the person who has signed."""
+    accepted_by: builtins.str
+    """The user name of the second operator, if one has accepted the signature."""
+    date: builtins.str
+    """The day of the signature in the cluster's time zone, written `YYYY-MM-DD`."""
+    def __init__(
+        self,
+        *,
+        signed_by: builtins.str = ...,
+        accepted_by: builtins.str = ...,
+        date: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepted_by", b"accepted_by", "date", b"date", "signed_by", b"signed_by"]) -> None: ...
+
+Global___ReconciliationSignature: typing_extensions.TypeAlias = ReconciliationSignature
 
 @typing.final
 class GetReconciliationRequest(google.protobuf.message.Message):
@@ -315,6 +397,11 @@ class GetReconciliationResponse(google.protobuf.message.Message):
     SURPLUS_MINOR_FIELD_NUMBER: builtins.int
     EXPLAINED_MINOR_FIELD_NUMBER: builtins.int
     BANKS_FIELD_NUMBER: builtins.int
+    FINGERPRINT_FIELD_NUMBER: builtins.int
+    OBSTACLES_FIELD_NUMBER: builtins.int
+    SIGNATURE_FIELD_NUMBER: builtins.int
+    PRESENT_FIELD_NUMBER: builtins.int
+    IS_COMPARISON_UNAVAILABLE_FIELD_NUMBER: builtins.int
     bank: builtins.str
     """The name of the bank."""
     iban: builtins.str
@@ -341,6 +428,10 @@ class GetReconciliationResponse(google.protobuf.message.Message):
     """The sum of the lines that explain the surplus. It differs from `surplus_minor` only if the bank's ledger
     contradicts the gateway's records.
     """
+    fingerprint: builtins.str
+    """For a closed window, a digest of the figures, with which `SignReconciliation` signs exactly these."""
+    is_comparison_unavailable: builtins.bool
+    """True if a signed window cannot be compared with the present records, usually because its bank is unavailable."""
     @property
     def lines(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___GetReconciliationResponse.Line]:
         """Every line, in the order of `ReconciliationLine`, even if its amount is zero."""
@@ -348,6 +439,18 @@ class GetReconciliationResponse(google.protobuf.message.Message):
     @property
     def banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The names of all banks of the cluster, in alphabetical order."""
+
+    @property
+    def obstacles(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___SigningObstacle]:
+        """For a closed window that is not signed, what is still missing."""
+
+    @property
+    def signature(self) -> Global___ReconciliationSignature:
+        """The signature, if the window is signed. All fields above are then as they were at that moment."""
+
+    @property
+    def present(self) -> Global___GetReconciliationResponse:
+        """The figures of a signed window according to the present records. It is set only if one of the lines differs."""
 
     def __init__(
         self,
@@ -365,10 +468,78 @@ class GetReconciliationResponse(google.protobuf.message.Message):
         surplus_minor: builtins.int = ...,
         explained_minor: builtins.int = ...,
         banks: collections.abc.Iterable[builtins.str] | None = ...,
+        fingerprint: builtins.str = ...,
+        obstacles: collections.abc.Iterable[Global___SigningObstacle] | None = ...,
+        signature: Global___ReconciliationSignature | None = ...,
+        present: Global___GetReconciliationResponse | None = ...,
+        is_comparison_unavailable: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "banks", b"banks", "currency", b"currency", "explained_minor", b"explained_minor", "first_date", b"first_date", "held_minor", b"held_minor", "iban", b"iban", "imported_through", b"imported_through", "last_date", b"last_date", "lines", b"lines", "owed_minor", b"owed_minor", "surplus_minor", b"surplus_minor", "window", b"window"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["present", b"present", "signature", b"signature"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "banks", b"banks", "currency", b"currency", "explained_minor", b"explained_minor", "fingerprint", b"fingerprint", "first_date", b"first_date", "held_minor", b"held_minor", "iban", b"iban", "imported_through", b"imported_through", "is_comparison_unavailable", b"is_comparison_unavailable", "last_date", b"last_date", "lines", b"lines", "obstacles", b"obstacles", "owed_minor", b"owed_minor", "present", b"present", "signature", b"signature", "surplus_minor", b"surplus_minor", "window", b"window"]) -> None: ...
 
 Global___GetReconciliationResponse: typing_extensions.TypeAlias = GetReconciliationResponse
+
+@typing.final
+class SignReconciliationRequest(google.protobuf.message.Message):
+    """The request message of `SignReconciliation`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    BANK_FIELD_NUMBER: builtins.int
+    WINDOW_FIELD_NUMBER: builtins.int
+    FINGERPRINT_FIELD_NUMBER: builtins.int
+    ALLOW_UNRESOLVED_FIELD_NUMBER: builtins.int
+    ACTOR_FIELD_NUMBER: builtins.int
+    bank: builtins.str
+    """The name of the bank. Required."""
+    window: builtins.int
+    """The number of a closed settlement window. Required."""
+    fingerprint: builtins.str
+    """The `fingerprint` of the figures that the signer has checked. Required."""
+    allow_unresolved: builtins.bool
+    """Whether to sign although transfers or gaps are unresolved. An unresolved credit is signed as owed."""
+    actor: builtins.str
+    """The user name of the person who signs. It is required with the operator's certificate. In a call with a
+    session token, it is ignored and the token's user is recorded instead.
+    """
+    def _unary_response(self) -> SignReconciliationResponse: ...
+    def __init__(
+        self,
+        *,
+        bank: builtins.str = ...,
+        window: builtins.int = ...,
+        fingerprint: builtins.str = ...,
+        allow_unresolved: builtins.bool = ...,
+        actor: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "allow_unresolved", b"allow_unresolved", "bank", b"bank", "fingerprint", b"fingerprint", "window", b"window"]) -> None: ...
+
+Global___SignReconciliationRequest: typing_extensions.TypeAlias = SignReconciliationRequest
+
+@typing.final
+class SignReconciliationResponse(google.protobuf.message.Message):
+    """The response message of `SignReconciliation`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RECONCILIATION_FIELD_NUMBER: builtins.int
+    REPLAYED_FIELD_NUMBER: builtins.int
+    replayed: builtins.bool
+    """True if these figures were already signed, so this call changed nothing."""
+    @property
+    def reconciliation(self) -> Global___GetReconciliationResponse:
+        """The signed figures, with their `signature`."""
+
+    def __init__(
+        self,
+        *,
+        reconciliation: Global___GetReconciliationResponse | None = ...,
+        replayed: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["reconciliation", b"reconciliation"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["reconciliation", b"reconciliation", "replayed", b"replayed"]) -> None: ...
+
+Global___SignReconciliationResponse: typing_extensions.TypeAlias = SignReconciliationResponse
 
 @typing.final
 class ListReconciliationItemsRequest(google.protobuf.message.Message):

@@ -49,6 +49,11 @@ class ReconciliationServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_reconciliation__pb2.ListReconciliationItemsRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_reconciliation__pb2.ListReconciliationItemsResponse.FromString,
                 _registered_method=True)
+        self.SignReconciliation = channel.unary_unary(
+                '/interbank.v1.ReconciliationService/SignReconciliation',
+                request_serializer=interbank_dot_v1_dot_reconciliation__pb2.SignReconciliationRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_reconciliation__pb2.SignReconciliationResponse.FromString,
+                _registered_method=True)
 
 
 class ReconciliationServiceServicer(object):
@@ -60,7 +65,8 @@ class ReconciliationServiceServicer(object):
     """
 
     def GetReconciliation(self, request, context):
-        """Returns the reconciliation of one bank.
+        """Returns the reconciliation of one bank. For a signed window, it returns the signed figures, even if the bank is
+        unavailable or retired.
 
         Errors:
 
@@ -75,7 +81,22 @@ class ReconciliationServiceServicer(object):
 
     def ListReconciliationItems(self, request, context):
         """Returns a page of the items of one line. The items of all pages add up to the line. Items with a date come
-        first, newest first. The errors are those of `GetReconciliation`.
+        first, newest first. The items of a signed window come from the present records, and a last item makes them
+        add up to the signed line if it has changed. The errors are those of an unsigned `GetReconciliation`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SignReconciliation(self, request, context):
+        """Signs a bank's reconciliation of a closed window, whose figures then never change. A later change of the
+        records appears in the next window that is not signed. Signing the same figures again changes nothing.
+
+        Errors:
+
+        - `NOT_FOUND`: the bank or the window does not exist.
+        - `FAILED_PRECONDITION`: the window is open, has an obstacle, or does not have the figures of `fingerprint`.
+        - `UNAVAILABLE`: the bank is unavailable, the gateway's database may be stale, or its clock is not trusted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -93,6 +114,11 @@ def add_ReconciliationServiceServicer_to_server(servicer, server):
                     servicer.ListReconciliationItems,
                     request_deserializer=interbank_dot_v1_dot_reconciliation__pb2.ListReconciliationItemsRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_reconciliation__pb2.ListReconciliationItemsResponse.SerializeToString,
+            ),
+            'SignReconciliation': grpc.unary_unary_rpc_method_handler(
+                    servicer.SignReconciliation,
+                    request_deserializer=interbank_dot_v1_dot_reconciliation__pb2.SignReconciliationRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_reconciliation__pb2.SignReconciliationResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -154,6 +180,33 @@ class ReconciliationService(object):
             '/interbank.v1.ReconciliationService/ListReconciliationItems',
             interbank_dot_v1_dot_reconciliation__pb2.ListReconciliationItemsRequest.SerializeToString,
             interbank_dot_v1_dot_reconciliation__pb2.ListReconciliationItemsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SignReconciliation(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.ReconciliationService/SignReconciliation',
+            interbank_dot_v1_dot_reconciliation__pb2.SignReconciliationRequest.SerializeToString,
+            interbank_dot_v1_dot_reconciliation__pb2.SignReconciliationResponse.FromString,
             options,
             channel_credentials,
             insecure,

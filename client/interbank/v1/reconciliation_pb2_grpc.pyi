@@ -57,7 +57,23 @@ _ReconciliationServiceListReconciliationItemsType = typing_extensions.TypeVar(
     ],
 )
 
-class ReconciliationServiceStub(typing.Generic[_ReconciliationServiceGetReconciliationType, _ReconciliationServiceListReconciliationItemsType]):
+_ReconciliationServiceSignReconciliationType = typing_extensions.TypeVar(
+    '_ReconciliationServiceSignReconciliationType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.reconciliation_pb2.SignReconciliationRequest,
+        interbank.v1.reconciliation_pb2.SignReconciliationResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.reconciliation_pb2.SignReconciliationRequest,
+        interbank.v1.reconciliation_pb2.SignReconciliationResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.reconciliation_pb2.SignReconciliationRequest,
+        interbank.v1.reconciliation_pb2.SignReconciliationResponse,
+    ],
+)
+
+class ReconciliationServiceStub(typing.Generic[_ReconciliationServiceGetReconciliationType, _ReconciliationServiceListReconciliationItemsType, _ReconciliationServiceSignReconciliationType]):
     """Shows what a bank owes, what it holds in its real account and in cash, and why the two differ. The gateway serves
     it.
 
@@ -75,6 +91,10 @@ class ReconciliationServiceStub(typing.Generic[_ReconciliationServiceGetReconcil
             interbank.v1.reconciliation_pb2.ListReconciliationItemsRequest,
             interbank.v1.reconciliation_pb2.ListReconciliationItemsResponse,
         ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.reconciliation_pb2.SignReconciliationRequest,
+            interbank.v1.reconciliation_pb2.SignReconciliationResponse,
+        ],
     ], channel: grpc.Channel) -> None: ...
 
     @typing.overload
@@ -87,10 +107,15 @@ class ReconciliationServiceStub(typing.Generic[_ReconciliationServiceGetReconcil
             interbank.v1.reconciliation_pb2.ListReconciliationItemsRequest,
             interbank.v1.reconciliation_pb2.ListReconciliationItemsResponse,
         ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.reconciliation_pb2.SignReconciliationRequest,
+            interbank.v1.reconciliation_pb2.SignReconciliationResponse,
+        ],
     ], channel: grpc.aio.Channel) -> None: ...
 
     GetReconciliation: _ReconciliationServiceGetReconciliationType
-    """Returns the reconciliation of one bank.
+    """Returns the reconciliation of one bank. For a signed window, it returns the signed figures, even if the bank is
+    unavailable or retired.
 
     Errors:
 
@@ -102,7 +127,19 @@ class ReconciliationServiceStub(typing.Generic[_ReconciliationServiceGetReconcil
 
     ListReconciliationItems: _ReconciliationServiceListReconciliationItemsType
     """Returns a page of the items of one line. The items of all pages add up to the line. Items with a date come
-    first, newest first. The errors are those of `GetReconciliation`.
+    first, newest first. The items of a signed window come from the present records, and a last item makes them
+    add up to the signed line if it has changed. The errors are those of an unsigned `GetReconciliation`.
+    """
+
+    SignReconciliation: _ReconciliationServiceSignReconciliationType
+    """Signs a bank's reconciliation of a closed window, whose figures then never change. A later change of the
+    records appears in the next window that is not signed. Signing the same figures again changes nothing.
+
+    Errors:
+
+    - `NOT_FOUND`: the bank or the window does not exist.
+    - `FAILED_PRECONDITION`: the window is open, has an obstacle, or does not have the figures of `fingerprint`.
+    - `UNAVAILABLE`: the bank is unavailable, the gateway's database may be stale, or its clock is not trusted.
     """
 
 ReconciliationServiceAsyncStub: typing_extensions.TypeAlias = ReconciliationServiceStub[
@@ -113,6 +150,10 @@ ReconciliationServiceAsyncStub: typing_extensions.TypeAlias = ReconciliationServ
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.reconciliation_pb2.ListReconciliationItemsRequest,
         interbank.v1.reconciliation_pb2.ListReconciliationItemsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.reconciliation_pb2.SignReconciliationRequest,
+        interbank.v1.reconciliation_pb2.SignReconciliationResponse,
     ],
 ]
 
@@ -130,7 +171,8 @@ class ReconciliationServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.reconciliation_pb2.GetReconciliationRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.reconciliation_pb2.GetReconciliationResponse, collections.abc.Awaitable[interbank.v1.reconciliation_pb2.GetReconciliationResponse]]:
-        """Returns the reconciliation of one bank.
+        """Returns the reconciliation of one bank. For a signed window, it returns the signed figures, even if the bank is
+        unavailable or retired.
 
         Errors:
 
@@ -147,7 +189,24 @@ class ReconciliationServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.reconciliation_pb2.ListReconciliationItemsResponse, collections.abc.Awaitable[interbank.v1.reconciliation_pb2.ListReconciliationItemsResponse]]:
         """Returns a page of the items of one line. The items of all pages add up to the line. Items with a date come
-        first, newest first. The errors are those of `GetReconciliation`.
+        first, newest first. The items of a signed window come from the present records, and a last item makes them
+        add up to the signed line if it has changed. The errors are those of an unsigned `GetReconciliation`.
+        """
+
+    @abc.abstractmethod
+    def SignReconciliation(
+        self,
+        request: interbank.v1.reconciliation_pb2.SignReconciliationRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.reconciliation_pb2.SignReconciliationResponse, collections.abc.Awaitable[interbank.v1.reconciliation_pb2.SignReconciliationResponse]]:
+        """Signs a bank's reconciliation of a closed window, whose figures then never change. A later change of the
+        records appears in the next window that is not signed. Signing the same figures again changes nothing.
+
+        Errors:
+
+        - `NOT_FOUND`: the bank or the window does not exist.
+        - `FAILED_PRECONDITION`: the window is open, has an obstacle, or does not have the figures of `fingerprint`.
+        - `UNAVAILABLE`: the bank is unavailable, the gateway's database may be stale, or its clock is not trusted.
         """
 
 def add_ReconciliationServiceServicer_to_server(servicer: ReconciliationServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from interbank.money import format_money
 from interbank.v1 import reconciliation_pb2 as pb
+from nodes.presentation import signatures
 from nodes.presentation.reconciliation import Report, describe_item
 from orchestrator.output.console import render_table, stream_table
 
@@ -30,7 +31,31 @@ def describe_report(report: Report, drawers: Sequence[pb.ReconciliationItem], *,
             add(f"  {drawer.name or 'Drawer'}", drawer.amount_minor, drawer.account)
     title = f"Reconciliation of {figures.bank}: {report.period}, up to {figures.last_date}"
     conclusion = [report.verdict, report.check if report.agrees else "", report.cash_warning, report.cash_advice]
-    return [title, report.coverage, "", *render_table(rows), "", *filter(None, conclusion)]
+    heading = [title, *_describe_state(figures), report.coverage]
+    return [*heading, "", *render_table(rows), "", *filter(None, conclusion)]
+
+
+def _describe_state(figures: pb.GetReconciliationResponse) -> list[str]:
+    if figures.HasField("signature"):
+        return [signatures.describe_signature(figures.signature)]
+    if obstacles := signatures.list_obstacles(figures):
+        return ["Not signed. This is still missing:", *(f"  {obstacle.text}" for obstacle in obstacles)]
+    return ["Not signed."] if figures.window else []
+
+
+def describe_changes(report: Report) -> list[str]:
+    """Return the lines that compare a signed report with the present records, unless the two agree."""
+    if report.figures.is_comparison_unavailable:
+        return [signatures.NOT_COMPARED]
+    rows, currency = [["LINE", "SIGNED", "NOW"]], report.figures.currency
+    for change in (changes := signatures.list_changes(report)):
+        rows.append(
+            [
+                change.label,
+                *(format_money(minor, currency) for minor in (change.signed_minor, change.present_minor)),
+            ]
+        )
+    return [signatures.CHANGED, *render_table(rows)] if changes else []
 
 
 def describe_items(pages: Iterable[pb.ListReconciliationItemsResponse], *, wide: bool = False) -> Iterator[str]:

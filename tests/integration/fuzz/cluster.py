@@ -647,7 +647,7 @@ class FuzzCluster:
         operator_pb2_grpc.add_OperatorServiceServicer_to_server(operator, services)
         statements = BankStatementService(self.gateway, audit_log, Funder(self.gateway, submitter, "INR"))
         bank_statement_pb2_grpc.add_BankStatementServiceServicer_to_server(statements, services)
-        reconciliation = ReconciliationService(self.gateway, "INR")
+        reconciliation = ReconciliationService(self.gateway, audit_log, "INR")
         reconciliation_pb2_grpc.add_ReconciliationServiceServicer_to_server(reconciliation, services)
         payouts = PayoutService(self.gateway, audit_log, self.access, submitter)
         payout_pb2_grpc.add_PayoutServiceServicer_to_server(payouts, services)
@@ -663,6 +663,7 @@ class FuzzCluster:
             api_keys,
             webhooks,
             operator,
+            reconciliation,
             statements,
             payouts,
             settlement,

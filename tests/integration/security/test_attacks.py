@@ -271,7 +271,7 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
     ),
     *(
         (f"{name} calls {rpc}", call(f"ReconciliationService/{rpc}", kind, name), CODE.PERMISSION_DENIED)
-        for rpc in ("GetReconciliation", "ListReconciliationItems")
+        for rpc in ("GetReconciliation", "ListReconciliationItems", "SignReconciliation")
         for kind, name in ((CLIENT, "shell"), (BANK, "HDFC"))
     ),
     *(

@@ -319,7 +319,7 @@ class Cluster:
             AccountService(engine, submitter),
             SettlementService(engine, audit, submitter),
             BankStatementService(engine, audit, Funder(engine, submitter, CURRENCY)),
-            ReconciliationService(engine, CURRENCY),
+            ReconciliationService(engine, audit, CURRENCY),
             PayoutService(engine, audit, access, submitter),
         ]
         self._engines = [engine]

@@ -25,6 +25,7 @@ from nodes.gateway.services.operations.service import OperatorService
 from nodes.gateway.services.payouts.service import PayoutService
 from nodes.gateway.services.proposals.gate import ApprovalGate, may_need_approval
 from nodes.gateway.services.proposals.service import AwaitingApproval, ProposalService
+from nodes.gateway.services.reconciliation.service import ReconciliationService
 from nodes.gateway.services.settlement.service import SettlementService
 from nodes.rpc.context import set_caller
 from nodes.rpc.interceptors.base import Call, current_call
@@ -78,6 +79,7 @@ class Desk:
             ApiKeyService(gateway.engine, gateway.access),
             SettlementService(gateway.engine, gateway.audit, gateway.submitter),
             BankStatementService(gateway.engine, gateway.audit, Funder(gateway.engine, gateway.submitter, "INR")),
+            ReconciliationService(gateway.engine, gateway.audit, "INR"),
             OperatorService(gateway.engine, gateway.audit),
             PayoutService(gateway.engine, gateway.audit, gateway.access, gateway.submitter),
         ]

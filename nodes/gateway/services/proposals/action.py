@@ -70,6 +70,8 @@ class Approval(NamedTuple):
     """The newest sequence number at the time of the proposal."""
     is_finishing: bool
     """Whether an earlier run of the proposal was interrupted."""
+    approver: str = ""
+    """The name of the operator who has accepted it."""
 
 
 current_approval: ContextVar[Approval | None] = ContextVar("current_approval", default=None)

@@ -322,7 +322,7 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
     async def _run(self, held: Held, *, is_repeat: bool) -> None:
         """Run an accepted request as its proposer. If this is cancelled, the next term finds it interrupted."""
         call = replace(current_call.get(), method=held.method, request=held.request, caller=held.as_proposer())
-        current_approval.set(Approval(held.proposed_after, is_repeat))
+        current_approval.set(Approval(held.proposed_after, is_repeat, held.proposal.decided_by))
         shown_premises.set(held.premises)
         try:
             await held.action.recheck(held.request, self._engine)

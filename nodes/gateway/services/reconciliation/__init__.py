@@ -1,5 +1,6 @@
 """What each bank owes, what it holds, and why the two differ (`nodes.core.closed_loop.reconciliation`).
 
-`books` reads the records up to one cut and adds up the lines, `items` lists what a line consists of, and `monitor`
-turns a shortfall or a missing statement into a warning.
+`books` reads the records up to one cut and adds up the lines, `figures` reports them, and `items` lists what a
+line consists of. `actions` checks a request to sign the figures, and `signatures` reads what has been signed.
+`monitor` turns a shortfall, a missing statement or an unsigned month into a warning.
 """

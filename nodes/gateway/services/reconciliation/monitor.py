@@ -1,4 +1,4 @@
-"""Warns of payouts that need attention and, at a bank with an IBAN, of a shortfall or an overdue statement.
+"""Warns of payouts that need attention, of unsigned months, and of a shortfall or an overdue statement.
 
 Only a deposit, a withdrawal, a settlement or the real account's records change a surplus. The monitor checks soon
 after any of these, and otherwise rarely. After each check, it rests for many times the check's duration.
@@ -20,7 +20,10 @@ from nodes.core.closed_loop.reconciliation import PAYOUT_OPEN_US_MAX, Sections, 
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.live import LiveRegistry
+from nodes.gateway.services.payments.lookup import find_window
 from nodes.gateway.services.reconciliation.books import Books, Cut, find_cut, load_real_money, local_day
+from nodes.gateway.services.reconciliation.signatures import list_overdue, name_window
+from nodes.gateway.services.settlement.balances import read_closing_total
 from nodes.rpc.errors import FailedPrecondition, RpcError
 from nodes.telemetry.logs import EventLog
 from nodes.telemetry.warning_codes import NodeWarning, WarningCode
@@ -75,6 +78,7 @@ class BooksMonitor:
         for bank, iban in ibans.items():
             try:
                 await self._engine.read(partial(self._check_payouts, bank))
+                await self._check_signatures(bank, iban)
                 if iban:
                     await self._check_bank(bank)
                 else:
@@ -111,6 +115,20 @@ class BooksMonitor:
             any(it.is_open and it.payout_state in PAYOUT_FAULTS for it in problems),
             text,
         )
+
+    async def _check_signatures(self, bank: str, iban: str) -> None:
+        coordinator = self._engine.coordinator
+        if not clock.is_trusted:
+            return
+        if not (overdue := await self._engine.query(partial(list_overdue, bank, iban))):
+            self._texts[bank, WarningCode.MONTH_UNSIGNED] = ""
+        elif coordinator.connected.get(bank):
+            present = await self._engine.query(partial(find_window, number=0))
+            has_own_ledger = await read_closing_total(self._engine, present, bank) is None
+            others = f" and {len(overdue) - 1} more" if len(overdue) > 1 else ""
+            months = f"{name_window(overdue[0], coordinator.time_zone)}{others}"
+            text = f"{bank} has left {months} unsigned for three weeks: sign under Reconciliation in the console"
+            self._texts[bank, WarningCode.MONTH_UNSIGNED] = "" if has_own_ledger else text
 
     async def _check_bank(self, bank: str) -> None:
         cut = await self._engine.query(partial(find_cut, bank, 0))

@@ -1,6 +1,7 @@
 """Serves reconciliation.proto."""
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Callable
 from functools import partial
 from typing import Annotated
 
@@ -10,15 +11,24 @@ from msgspec.structs import replace
 from interbank.names import is_user_name
 from interbank.v1 import reconciliation_pb2 as pb
 from interbank.v1 import reconciliation_pb2_grpc
+from nodes.common.clock import clock
 from nodes.core.closed_loop.reconciliation import Line
+from nodes.core.closed_loop.signatures import Signature
+from nodes.core.process_names import GATEWAY
+from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import PAGE_TOKEN_RULE, check_field
-from nodes.gateway.services.reconciliation.books import Books, Cut, find_cut
+from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.services.payments.submitter import actor_of
+from nodes.gateway.services.proposals.action import current_approval, runs
+from nodes.gateway.services.reconciliation import actions
+from nodes.gateway.services.reconciliation.books import Books, Cut, find_cut, local_day
+from nodes.gateway.services.reconciliation.figures import Figures, add_up_figures, amounts_of, find_obstacles
 from nodes.gateway.services.reconciliation.items import Cursor, list_items
-from nodes.rpc.context import Context
-from nodes.rpc.errors import FailedPrecondition, invalid_fields
-
-_INT64_MAX = 2**63 - 1
+from nodes.gateway.services.reconciliation.signatures import load_signature
+from nodes.rpc.context import Context, current_caller
+from nodes.rpc.errors import FailedPrecondition, NotFound, Unavailable, invalid_fields
+from nodes.storage.gateway_tables import SIGNATURE, save_rows
 
 
 class _PageToken(Struct, array_like=True):
@@ -30,44 +40,84 @@ class _PageToken(Struct, array_like=True):
 
 
 class ReconciliationService(reconciliation_pb2_grpc.ReconciliationServiceServicer):
-    """Implements reconciliation.proto for one term of leadership."""
+    """Implements reconciliation.proto for one term of leadership. ``on_signed`` is called after each signature."""
 
-    def __init__(self, engine: PaymentEngine, currency: str) -> None:
+    def __init__(
+        self,
+        engine: PaymentEngine,
+        audit: PaymentAuditLog,
+        currency: str,
+        on_signed: Callable[[], None] = lambda: None,
+    ) -> None:
         self._engine = engine
+        self._audit = audit
         self._currency = currency
+        self._on_signed = on_signed
         self._known_minor: dict[str, int] = {}
 
-    async def GetReconciliation(
-        self, request: pb.GetReconciliationRequest, context: Context
-    ) -> pb.GetReconciliationResponse:
+    async def GetReconciliation(self, request: pb.GetReconciliationRequest, context: Context) -> Figures:
         """Return the lines of a bank's reconciliation."""
-        cut = await self._engine.query(partial(find_cut, request.bank, request.window))
-        books = await Books.open(self._engine, cut)
+        bank = request.bank or (await self._engine.query(partial(find_cut, "", request.window))).bank
+        if signed := await self._read_signed(bank, request.window):
+            try:
+                _, present = await self._add_up(bank, request.window)
+            except (Unavailable, FailedPrecondition, NotFound):  # The bank is down, or has been retired.
+                signed.is_comparison_unavailable = True
+            else:
+                if amounts_of(present) != amounts_of(signed):
+                    signed.present.CopyFrom(present)
+            return signed
+        books, figures = await self._add_up(bank, request.window)
+        if request.window:
+            figures.obstacles.extend(await find_obstacles(books, figures))
+        return figures
+
+    async def _read_signed(self, bank: str, number: int) -> Figures | None:
+        signature = await self._engine.query(partial(load_signature, bank, number))
+        return Figures.FromString(signature.figures) if signature else None
+
+    async def _add_up(self, bank: str, number: int) -> tuple[Books, Figures]:
+        books = await Books.open(self._engine, await self._engine.query(partial(find_cut, bank, number)))
         initial_minor = await books.read_unrecorded_balances(self._known_minor)
-        found = await books.add_up(initial_minor, await books.read_merchants(initial_minor))
-        sections, account = found.sections(), books.real.account
-        if max(map(abs, (*found.lines.values(), *sections, sections.surplus_minor))) > _INT64_MAX:
-            raise FailedPrecondition(
-                "the sums are too large: look for an absurd amount in the imported statements"
+        return books, await add_up_figures(books, initial_minor, self._currency)
+
+    @runs(actions.SIGN_RECONCILIATION)
+    async def SignReconciliation(
+        self, request: pb.SignReconciliationRequest, context: Context
+    ) -> pb.SignReconciliationResponse:
+        """Store the figures of a closed window, unless it is already signed."""
+        caller, approval = current_caller(), current_approval.get()
+        request.actor = actor_of(caller, request.actor)
+        figures = await actions.read_signable(request, self._engine, self._currency)
+
+        async def sign(state: GatewayState) -> pb.SignReconciliationResponse:
+            if earlier := await load_signature(request.bank, request.window, state):
+                signed = actions.check_repeat(request, Figures.FromString(earlier.figures))
+                return pb.SignReconciliationResponse(reconciliation=signed, replayed=True)
+            if state.coordinator.may_lack_records:  # The window may have been signed, with other figures.
+                raise Unavailable("the gateway's records may be incomplete; see `cluster status`", retry_after_s=1)
+            if GATEWAY in state.coordinator.wrong_clocks:  # The time decides whether a step back keeps it.
+                raise Unavailable("the gateway's clock is not trusted; see `cluster status`", retry_after_s=1)
+            now_us, window = clock.now_us(), state.windows.closed[request.window]
+            figures.ClearField("obstacles")
+            figures.signature.signed_by = request.actor
+            figures.signature.accepted_by = approval.approver if approval else ""
+            figures.signature.date = local_day(now_us, state.coordinator.time_zone).isoformat()
+            signature = Signature(
+                window.number,
+                request.bank,
+                window.closed_at_us,
+                now_us,
+                request.actor,
+                figures.SerializeToString(),
             )
-        return pb.GetReconciliationResponse(
-            bank=cut.bank,
-            banks=cut.banks,
-            iban=account.iban if account else cut.iban,
-            currency=self._currency,
-            window=request.window,
-            last_date=cut.last_day.isoformat(),
-            first_date=account.first_date if account else "",
-            imported_through=account.imported_through if account else "",
-            lines=[
-                pb.GetReconciliationResponse.Line(code=pb.ReconciliationLine.ValueType(line), amount_minor=amount)
-                for line, amount in found.lines.items()
-            ],
-            owed_minor=sections.owed_minor,
-            held_minor=sections.held_minor,
-            surplus_minor=sections.surplus_minor,
-            explained_minor=sections.explained_minor,
-        )
+            await state.store.commit(save_rows({SIGNATURE: [signature]}))
+            about = {"bank": request.bank, "window": window.number, "fingerprint": figures.fingerprint}
+            self._audit.record(caller, "sign_reconciliation", actor=request.actor, **about)
+            self._on_signed()
+            return pb.SignReconciliationResponse(reconciliation=figures)
+
+        return await self._engine.query(sign)
 
     async def ListReconciliationItems(
         self, request: pb.ListReconciliationItemsRequest, context: Context
@@ -80,6 +130,11 @@ class ReconciliationService(reconciliation_pb2_grpc.ReconciliationServiceService
         books = await Books.open(self._engine, cut)
         initial_minor = await books.read_unrecorded_balances(self._known_minor)
         items, cursor = await list_items(books, Line(request.line), initial_minor, token.cursor)
+        if cursor is None and (signed := await self._read_signed(cut.bank, request.window)):
+            present = await add_up_figures(books, initial_minor, self._currency)
+            if change_minor := amounts_of(signed).get(request.line, 0) - amounts_of(present).get(request.line, 0):
+                kind = pb.RECONCILIATION_ITEM_KIND_CHANGED_SINCE_SIGNED
+                items.append(pb.ReconciliationItem(kind=kind, amount_minor=change_minor))
         following = urlsafe_b64encode(json.encode(replace(token, cursor=cursor))).decode() if cursor else ""
         return pb.ListReconciliationItemsResponse(items=items, next_page_token=following, currency=self._currency)
 

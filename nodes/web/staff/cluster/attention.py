@@ -16,6 +16,7 @@ from nodes.web.staff.state import StaffConsole
 
 SCREENS: dict[str, str] = {
     WarningCode.SHORTFALL: "/reconciliation",
+    WarningCode.MONTH_UNSIGNED: "/reconciliation",
     WarningCode.BANK_STATEMENT_OVERDUE: "/top-ups",
     WarningCode.PAYOUT_MISMATCH: "/payouts",
     WarningCode.PAYOUT_OVERDUE: "/payouts",

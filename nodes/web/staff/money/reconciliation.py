@@ -5,7 +5,7 @@ from typing import Annotated, NamedTuple
 from urllib.parse import urlencode
 from zoneinfo import ZoneInfo
 
-from fastapi import APIRouter, Depends, Query, Request, Response
+from fastapi import APIRouter, Depends, Form, Query, Request, Response
 
 from interbank import DeadlineExceeded, FailedPrecondition, NotFound, Unavailable
 from interbank.csv_writer import Dialect
@@ -15,7 +15,9 @@ from interbank.v1 import settlement_pb2
 from nodes.http_server.problems import to_problem
 from nodes.http_server.statements import RowPages, download_csv
 from nodes.presentation import reconciliation as words
-from nodes.web.base.pages import page
+from nodes.presentation import signatures
+from nodes.web.base.forms import errors_in_form
+from nodes.web.base.pages import load_page, page
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
 
@@ -85,14 +87,39 @@ async def show_reconciliation(
     context: dict[str, object] = {"choice": choice, "periods": periods, "banks": console.config.banks}
     try:
         report = await _read_report(console, session, choice)
-        pages = _read_items(console, session, choice, "cash_in_drawers")
-        drawers = [item async for found in pages for item in found.items]
+        drawers = []
+        if not choice.window:
+            pages = _read_items(console, session, choice, "cash_in_drawers")
+            drawers = [item async for found in pages for item in found.items]
     except (Unavailable, DeadlineExceeded, FailedPrecondition) as error:
         problem = to_problem(error)
         return page(request, "reconciliation.html.j2", problem.status, problem=problem, **context)
     periods[choice.window] = report.period
-    context |= {"report": report, "drawers": drawers, "banks": report.figures.banks}
+    banks = sorted({*console.config.banks, *report.figures.banks})
+    context |= {"report": report, "drawers": drawers, "banks": banks, "signatures": signatures}
     return page(request, "reconciliation.html.j2", 200, **context)
+
+
+@router.post("/sign", dependencies=[requires_role_for(pb.SignReconciliationRequest)])
+async def sign(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    choice: _Chosen,
+    *,
+    fingerprint: Annotated[str, Form()],
+    allow_unresolved: Annotated[bool, Form()] = False,
+) -> Response:
+    """Sign the figures that the page has shown. It is safe to repeat."""
+    order = pb.SignReconciliationRequest(
+        bank=choice.bank, window=choice.window, fingerprint=fingerprint, allow_unresolved=allow_unresolved
+    )
+    with errors_in_form(request, "reconciliation_answer.html.j2", choice=choice):
+        response = await session.call(console, order, deadlines.slow_call_s)
+    if response.replayed:
+        signed = signatures.describe_signature(response.reconciliation.signature)
+        return page(request, "reconciliation_answer.html.j2", 200, choice=choice, signed=signed)
+    return load_page(f"/reconciliation?{choice.query}")
 
 
 @router.get("/export")

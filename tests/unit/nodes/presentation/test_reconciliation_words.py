@@ -83,7 +83,11 @@ def test_a_bank_without_an_iban_shows_the_cash_and_hides_no_amount():
         ({"iban": "DE89"}, False, True),
         (IMPORTED, True, False),
         (IMPORTED | {"imported_through": "2027-01-20"}, True, True),
-        (IMPORTED | {"window": 1}, True, True),
+        (
+            IMPORTED | {"window": 1, "obstacles": [{"kind": "SIGNING_OBSTACLE_KIND_MISSING_STATEMENTS"}]},
+            True,
+            True,
+        ),
         (IMPORTED | {"window": 1, "imported_through": "2027-01-31"}, True, False),
     ],
 )

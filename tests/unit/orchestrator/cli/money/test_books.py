@@ -22,7 +22,14 @@ def figures(tmp_path, monkeypatch):
         figures.bank, figures.window = request.bank, request.window
         return figures
 
+    def sign(request):
+        assert request.fingerprint == figures.fingerprint
+        figures.signature.signed_by = request.actor
+        return pb.SignReconciliationResponse(reconciliation=figures)
+
+    figures.fingerprint = "shown"
     gateway = FakeAdmin(
+        SignReconciliation=sign,
         ListWindows=lambda request: ListWindowsResponse(
             windows=[] if request.before else [Window(number=8), january]
         ),
@@ -49,6 +56,36 @@ def test_the_command_fails_only_if_the_two_ways_disagree(run, figures, output):
     assert run("books", "-o", output).code == 0
     figures.explained_minor = -99
     assert run("books", "-o", output).code == 8
+
+
+@pytest.mark.parametrize(
+    ("arguments", "obstacle", "is_signed"),
+    [
+        ("2027-01 --sign --yes", "", True),
+        ("2027-01 --sign", "", False),
+        ("2027-01 --yes", "", False),
+        ("now --sign --yes", "", False),
+        ("2027-01 --sign --yes", "UNRESOLVED_TRANSFERS", False),
+        ("2027-01 --sign --yes --allow-unresolved", "UNRESOLVED_TRANSFERS", True),
+        ("2027-01 --sign --yes --allow-unresolved", "MISSING_STATEMENTS", False),
+    ],
+)
+def test_a_month_is_signed_only_if_that_is_confirmed_and_nothing_is_missing(
+    run, figures, arguments, obstacle, is_signed
+):
+    if obstacle:
+        figures.obstacles.add(kind=f"SIGNING_OBSTACLE_KIND_{obstacle}", count=1)
+    code = run("books", *arguments.split(), "--by=tina").code
+    assert (code == 0, figures.signature.signed_by) == (is_signed, "tina" if is_signed else "")
+
+
+@pytest.mark.parametrize("output", ["table", "wide", "csv"])
+def test_a_change_after_the_signature_is_reported_beside_the_same_output(run, figures, output):
+    signed = run("books", "2027-01", "--sign", "--yes", "--by=tina", "-o", output)
+    figures.present.CopyFrom(pb.GetReconciliationResponse(window=7, surplus_minor=7777))
+    later = run("books", "2027-01", "--sign", "--yes", "--by=omar", "-o", output)
+    assert (later.stdout, figures.signature.signed_by) == (signed.stdout, "tina")
+    assert "77.77" in later.stderr
 
 
 @pytest.mark.parametrize("guess", ["reconcile", "reconciliation"])

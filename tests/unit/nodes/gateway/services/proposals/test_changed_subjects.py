@@ -5,6 +5,7 @@ must leave the money, the users, the IBANs and the payouts as it has found them.
 """
 
 import asyncio
+from datetime import UTC, datetime, timedelta
 from unittest.mock import AsyncMock
 from uuid import uuid4
 
@@ -21,13 +22,15 @@ from nodes.bank_statements.transfers import request_import
 from nodes.common.clock import clock
 from nodes.common.tasks import cancel_all
 from nodes.core.closed_loop.payouts import DestinationSource, PayoutDestination
+from nodes.core.closed_loop.real_account import RealAccount
 from nodes.core.consent import fingerprint
 from nodes.core.follow_ons import refund_of
 from nodes.core.models import Consent, Kind, Transaction
 from nodes.core.roles import Role
 from nodes.gateway.services.proposals.gate import may_need_approval
-from nodes.storage.gateway_tables import delete_payouts, save_payouts
+from nodes.storage.gateway_tables import delete_payouts, save_bank_transfers, save_payouts
 from tests.support.gateway.action_examples import load_examples
+from tests.support.gateway.bank_statements import IBAN as REAL_IBAN
 from tests.support.gateway.bank_statements import give_iban, statement_of, transfer
 from tests.support.gateway.desk import AS_DAVE, DEPOSIT, METHODS, path_of
 from tests.support.gateway.desk import desk as desk
@@ -90,7 +93,8 @@ class Stage:
         async def read(state):
             payouts = state.store.tables.payouts
             resolved = [payout for payout in await payouts.of_users(["bob"]) if payout.resolution]
-            return resolved, await payouts.load_destinations(["bob"]), await state.store.resolutions()
+            signatures = await state.store.tables.signatures.of_bank("HDFC")
+            return resolved, await payouts.load_destinations(["bob"]), await state.store.resolutions(), signatures
 
         return await self.desk.transactions(), await self.gateway.users(), await self.gateway.engine.query(read)
 
@@ -176,6 +180,17 @@ async def close_window(stage):
 
 async def settle_window(stage):
     await stage.run("SettleWindow", number=1, reference="another", actor="root")
+
+
+async def add_a_late_debit(stage):
+    await stage.gateway.engine.query(give_iban)
+    today = datetime.now(UTC).date()
+    account = RealAccount(REAL_IBAN, "HDFC", "2020-01-01", -5, str(today + timedelta(days=1)), -5)
+    await stage.commit(save_bank_transfers([], [account]))
+
+
+async def sign_the_same(stage):
+    await stage.run("SignReconciliation", **stage.fields, actor="root")
 
 
 async def refund_a_part(stage):
@@ -374,6 +389,7 @@ STORIES = [
         [become_cashier],
     ),
     ("SettleWindow", of("SettleWindow", close_window, number=1, reference="wire"), [settle_window]),
+    ("SignReconciliation", of_example("SignReconciliation"), [add_a_late_debit, sign_the_same]),
     ("StartPayoutRun", propose_run, [change_iban, remove_iban, become_stall]),
 ]
 """The action, the story that proposes it, and the changes that are tried one at a time."""

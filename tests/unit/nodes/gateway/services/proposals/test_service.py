@@ -369,7 +369,7 @@ async def test_every_field_that_takes_effect_changes_what_the_approver_reads(des
 
     assert await read(usual)
     for path, value in mismatched.items():
-        with pytest.raises(NotFound):
+        with pytest.raises((NotFound, FailedPrecondition)):
             await read(usual | {path: value})
     for path, value in variants.items():
         fields = with_field(usual, path, value.value if isinstance(value, Refused) else value)

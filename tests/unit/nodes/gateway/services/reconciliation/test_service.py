@@ -3,7 +3,7 @@
 import asyncio
 from datetime import UTC, date, datetime, timedelta
 from itertools import count
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
 import pytest
@@ -31,6 +31,7 @@ from nodes.core.closed_loop.write_offs import first_write_off_id
 from nodes.core.models import BY_OPERATOR, THE_BANK, Consent, Kind, Transaction
 from nodes.core.settlement import Debt
 from nodes.core.users.registry import Bank, RegistryChange
+from nodes.gateway.banks.snapshots import SnapshotUnavailable
 from nodes.gateway.batch import close_window, store_window
 from nodes.gateway.services.bank_statements.erasure import erase_debit_texts
 from nodes.gateway.services.bank_statements.payouts import match_recorded_entries
@@ -42,6 +43,7 @@ from nodes.gateway.services.payouts.service import PayoutService
 from nodes.gateway.services.reconciliation.monitor import BooksMonitor
 from nodes.gateway.services.reconciliation.service import ReconciliationService
 from nodes.rpc.context import set_caller
+from nodes.rpc.errors import FailedPrecondition
 from nodes.storage import database_at
 from nodes.storage.books import BooksReader
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
@@ -71,7 +73,7 @@ class Office:
 
     def __init__(self, gateway, banks):
         self.gateway, self.engine, self.banks = gateway, gateway.engine, banks
-        self.service = ReconciliationService(self.engine, "INR")
+        self.service = ReconciliationService(self.engine, gateway.audit, "INR")
         self.monitor = BooksMonitor(self.engine, gateway.registry, log := Mock())
         log.warning.side_effect = AssertionError
         self.today, self._ids = -1, count(1)
@@ -167,6 +169,13 @@ class Office:
             assert sum(item.amount_minor for item in items) == line.amount_minor, Line(line.code)
             assert (dates := [item.date for item in items]) == sorted(dates, reverse=True)
         return {Line(line.code).name: line.amount_minor for line in found.lines if line.amount_minor}
+
+    async def sign(self, window, bank="HDFC", **fields):
+        set_caller(OPERATOR)
+        if "fingerprint" not in fields:
+            fields["fingerprint"] = (await self.get(window, bank)).fingerprint
+        request = pb.SignReconciliationRequest(bank=bank, window=window, actor="tina", **fields)
+        return await self.service.SignReconciliation(request, None)
 
     async def warnings(self):
         assert await self.monitor.check()
@@ -334,6 +343,139 @@ async def test_a_credit_is_in_the_month_of_its_booking_and_its_deposit_in_that_o
 
 
 @ON_BOTH_DATABASES
+def as_signed(figures):
+    figures.ClearField("present")
+    figures.ClearField("is_comparison_unavailable")
+    return figures
+
+
+@ON_BOTH_DATABASES
+async def test_a_signed_month_stays_as_it_was_and_the_next_one_shows_every_later_change(office):
+    waiting = await play_month(office)
+    await office.close()
+    before = await office.lines(1)
+    signed = (await office.sign(1, allow_unresolved=True)).reconciliation
+    assert (signed.signature.signed_by, signed.signature.date) == ("tina", day(2))
+    assert await office.get(1) == signed
+
+    office.today = 3
+    await office.book(-8, on=2)
+    await office.commit(save_bank_transfers([waiting.dismiss(office.now_us(), Disposition.OWN_MONEY).close()]))
+    await office.book(-1)
+    await office.close()
+    assert (await office.get(1)).present.surplus_minor == signed.surplus_minor + 25 - 8
+    assert (await office.get(2)).surplus_minor == signed.surplus_minor + 25 - 8 - 1
+    assert as_signed(await office.get(1)) == signed
+    assert await office.lines(1) == before  # This also adds up each line's items.
+    changes = [
+        (line.name, item.amount_minor)
+        for line in Line
+        for item in await office.items(line, 1)
+        if item.kind == pb.RECONCILIATION_ITEM_KIND_CHANGED_SINCE_SIGNED
+    ]
+    assert changes == [("WAITING_CREDITS", 25), ("REAL_ACCOUNT", 8), ("OTHER_CREDITS", -25), ("OTHER_DEBITS", 8)]
+
+
+async def test_a_signed_month_is_shown_while_its_bank_is_down_and_after_a_new_iban(office):
+    await office.start_account(2500)
+    await office.close()
+    signed = (await office.sign(1)).reconciliation
+    await office.set_iban(OTHER_IBAN)
+    await office.start_account(70, OTHER_IBAN)
+    assert as_signed(await office.get(1)) == signed
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(office.engine.snapshots, "take", AsyncMock(side_effect=SnapshotUnavailable("down")))
+        found = await office.get(1)
+    assert found.is_comparison_unavailable
+    assert as_signed(found) == signed
+
+
+async def test_a_month_is_signed_only_once_nothing_is_missing(office):
+    async def obstacles():
+        found = (await office.get(1)).obstacles
+        return {
+            pb.SigningObstacleKind.Name(it.kind).removeprefix("SIGNING_OBSTACLE_KIND_"): it.count for it in found
+        }
+
+    async def is_refused(**fields):
+        with pytest.raises(FailedPrecondition):
+            await office.sign(1, **fields)
+        return not (await office.get(1)).HasField("signature")
+
+    office.today = 1
+    await office.close()
+    assert await obstacles() == {"MISSING_STATEMENTS": 0}
+    await office.start_account(2500)
+    assert await obstacles() == {"MISSING_STATEMENTS": 0}
+    assert await is_refused(allow_unresolved=True)
+
+    waiting = await office.book(25)
+    await office.book(30, on=2)
+    await office.commit(save_bank_transfers([], [], [gap := Correction("gap", IBAN, day(1), 13, "why", "olga")]))
+    assert await obstacles() == {"UNRESOLVED_GAPS": 1, "UNRESOLVED_TRANSFERS": 1}
+    assert await is_refused()
+
+    shown = await office.get(1)
+    await office.credit(waiting, "bob", is_interrupted=True)
+    await office.commit(save_bank_transfers([], [], [replace(gap, is_filled=True)]))
+    assert await obstacles() == {}
+    assert await is_refused(fingerprint=shown.fingerprint)
+
+    shown = await office.get(1)
+    await office.book(-1, on=3)
+    assert not (await office.sign(1, fingerprint=shown.fingerprint)).replayed
+
+
+async def test_books_whose_two_ways_disagree_cannot_be_signed(office):
+    await office.start_account(2500)
+    await office.credit(replace(await office.book(5), amount_minor=6), "bob", is_interrupted=True)
+    await office.close()
+    with pytest.raises(FailedPrecondition):
+        await office.sign(1, allow_unresolved=True)
+
+
+async def test_a_month_before_the_first_statement_or_the_iban_can_be_signed(office):
+    await office.close()
+    await office.close()
+    await office.start_account(2500, first=5)
+    assert not (await office.sign(1)).replayed
+    await office.set_iban(OTHER_IBAN)
+    assert not (await office.sign(2)).replayed
+
+
+async def test_signing_twice_or_an_open_month_changes_nothing(office):
+    await office.start_account(2500)
+    await office.close()
+    first, second = await asyncio.gather(office.sign(1), office.sign(1))
+    assert sorted([first.replayed, second.replayed]) == [False, True]
+    await office.book(-8)
+    present = (await office.get(1)).present
+    for window, fingerprint in (0, "any"), (2, "any"), (1, present.fingerprint):
+        with pytest.raises(FailedPrecondition):
+            await office.sign(window, fingerprint=fingerprint)
+    assert as_signed(await office.get(1)) == first.reconciliation == second.reconciliation
+    assert not (await office.get(1, "ICICI")).HasField("signature")
+
+
+async def test_a_month_that_is_unsigned_for_three_weeks_causes_a_warning_only_at_a_bank_with_books(office):
+    async def unsigned():
+        return [warning for warning in await office.warnings() if warning.startswith("month_unsigned")]
+
+    await office.start_account(2500)
+    await office.close()
+    office.today = 20
+    assert await unsigned() == []
+    office.today = 21
+    assert await unsigned() == ["month_unsigned HDFC"]
+    office.banks["HDFC"].has_own_ledger = True
+    assert await unsigned() == []
+    office.banks["HDFC"].has_own_ledger = False
+    await office.set_iban("")
+    assert await unsigned() == ["month_unsigned HDFC"]  # It still has a cashier.
+    await office.sign(1)
+    assert await unsigned() == []
+
+
 async def test_a_correction_of_zero_is_listed(office):
     await office.start_account(2000)
     await office.commit(save_bank_transfers([], [], [Correction("1", IBAN, day(0), 0, "edited", "olga")]))
