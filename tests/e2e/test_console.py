@@ -135,7 +135,7 @@ def test_a_mistake_and_a_decline_keep_what_was_typed(cluster, open_page, api):
     page = open_page(cluster, "alice")
     fill_payment(page, "ten", "typo")
     button(page, "Pay").click()
-    expect(page.get_by_role("alert")).to_contain_text("'ten' is not an amount")
+    expect(page.get_by_role("alert")).to_contain_text("is not an amount")
     page.get_by_label("Amount").fill("999999")
     button(page, "Pay").click()
     expect(page.get_by_role("alert")).to_contain_text("not enough money")

@@ -1,6 +1,6 @@
 """Shows the error of a submitted form inside that form, which keeps what the user has entered."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from fastapi import Request, Response
@@ -20,19 +20,25 @@ class FormFailed(Exception):
 
 @contextmanager
 def errors_in_form(
-    request: Request, template: str, *, shows_denial: bool = False, **context: object
+    request: Request,
+    template: str,
+    *,
+    shows_denial: bool = False,
+    fields: Mapping[str, str] | None = None,
+    **context: object,
 ) -> Iterator[None]:
     """If the block raises `ClientError`, respond with ``template``, which replaces the form's message.
 
     In addition to ``context``, the template gets ``problem``, and ``is_unknown`` if money may have moved. An ended
     session still leads to the login page, and a denial to the usual error, unless ``shows_denial`` is set.
+    ``fields`` maps the API's fields to the form's, as in `localize`.
     """
     try:
         yield
     except ClientError as error:
         if isinstance(error, Unauthenticated) or (isinstance(error, PermissionDenied) and not shows_denial):
             raise
-        problem = localize(error)
+        problem = localize(error, fields)
         context = {"problem": problem, "is_unknown": error.may_have_moved, **context}
         raise FormFailed(page(request, template, problem.status, **context)) from error
 

@@ -9,12 +9,15 @@ console's session (`nodes.web.base.cookies`).
 
 import re
 from typing import NamedTuple
+from urllib.parse import unquote
 from uuid import UUID
 
 from interbank import NotFound
+from interbank.names import split_account
 from interbank.v1.checkout_pb2 import DirectTransfer
 from interbank.v1.payment_pb2 import Payment
 from nodes.web.base.cookies import APPROVAL_PATH
+from nodes.web.options import ConsoleOptions
 
 SEND_PATH = "/send/"
 _ACCOUNT = r"\w[\w.-]{0,63}@[\w-]{1,64}"
@@ -24,6 +27,12 @@ ACCOUNT_CODE = f"/to/{_ACCOUNT}"
 REQUEST_CODE = rf"{APPROVAL_PATH}[\w-]{{43}}"
 """The pattern of the path in a payment request's QR code. The scanner's script also evaluates it."""
 APPROVAL_PAGE = re.compile(rf"{REQUEST_CODE}|(?:{APPROVAL_PATH}|{SEND_PATH}){_TRANSFER}", re.ASCII)
+
+
+def read_account(text: str, config: ConsoleOptions) -> tuple[str, str] | None:
+    """Return the user and the bank of an account that was typed, or None. The only bank may be left out."""
+    account = unquote(text.removeprefix(config.link("/to/")))  # A barcode scanner types the whole link.
+    return split_account(account if "@" in account else account + config.bank_suffix)
 
 
 class Link(NamedTuple):

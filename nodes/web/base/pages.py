@@ -32,7 +32,7 @@ from nodes.presentation.users import describe_status
 from nodes.web.base import formats, i18n
 from nodes.web.base.amounts import amount_field
 from nodes.web.base.i18n import negotiate
-from nodes.web.base.problems import describe_decline, explain, localize, to_sentence
+from nodes.web.base.problems import describe_decline, explain, localize, to_notice, to_sentence
 from nodes.web.base.static_files import read_static_files
 from nodes.web.base.targets import allowed_target
 
@@ -117,7 +117,7 @@ def load_templates(*packages: str) -> jinja2.Environment:
     templates.tests["till"] = lambda key: key.scopes in (("till",), ("pairing",))
     templates.tests["term"] = formats.TERMS.__contains__
     templates.filters.update(short_reference=short_reference, user_status=describe_status)
-    templates.filters.update(explain=explain, amount_field=amount_field)
+    templates.filters.update(explain=explain, notice=to_notice, amount_field=amount_field)
     templates.filters["iban"] = iban.format
     templates.globals["periods"] = PERIODS
     templates.globals["kind_sets"] = {name: kinds.names_of(members) for name, members in _KIND_SETS.items()}
@@ -163,9 +163,14 @@ def load_page(path: str) -> Response:
     return HTMLResponse(headers={"HX-Redirect": path, "Refresh": f"0; url={path}"})
 
 
-def toast(request: Request, text: str, command: str = "", status: int = 200) -> Response:
-    """Respond to an htmx form with a brief message and, optionally, the equivalent command line."""
-    response = page(request, "toast.html.j2", status, text=text, command=command, is_error=status >= 400)
+def toast(request: Request, text: str, command: str = "", status: int = 200, field: object = "") -> Response:
+    """Respond to an htmx form with a brief message and, optionally, the equivalent command line.
+
+    A message about one of the form's fields is shown beside that ``field`` instead.
+    """
+    response = page(
+        request, "toast.html.j2", status, text=text, command=command, field=field, is_error=status >= 400
+    )
     response.headers.update({"HX-Retarget": "#toast", "HX-Reswap": "innerHTML"})
     return response
 
@@ -236,5 +241,5 @@ async def respond_with_error(request: Request, error: Exception) -> Response:
     if location := (problem.headers or {}).get("Location"):
         return load_page(location) if is_htmx else redirect(location)
     if is_htmx:
-        return toast(request, problem.detail, status=problem.status)
+        return toast(request, explain(problem), status=problem.status, field=problem.members.get("field"))
     return page(request, "error.html.j2", problem.status, problem=problem) if is_browser else problem.to_response()

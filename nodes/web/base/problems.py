@@ -1,15 +1,19 @@
-"""Explains errors and declines in the customer's language.
+"""Explains errors and declines in the language of the page.
 
-The gateway's messages are in English, so an English page shows them unchanged. For any other language, the message
-is chosen by the error's reason, or else by its invalid fields, or else by its code. Wording is never compared.
+The explanation is chosen by the error's reason, or else by its invalid field (`mistakes`), or else by its code.
+Wording is never compared. An English page shows the gateway's own message, unless that is about a field.
 """
 
-import re
+from collections.abc import Mapping
+
+from fastapi.exceptions import RequestValidationError
+from markupsafe import Markup
 
 from interbank import InvalidArgument
 from interbank.models import describe_reason
 from nodes.http_server.problems import Problem, to_problem
 from nodes.web.base.i18n import N_, _, current_locale
+from nodes.web.base.mistakes import SENTENCES, SUBJECTS, to_form_field
 
 TRANSLATED = "TRANSLATED"
 """The reason of an error that a page has raised itself, with a message in the customer's language."""
@@ -40,32 +44,6 @@ _BY_REASON = {
         "This endpoint was created before your account was secured. Delete it, and add it again"
     ),
 }
-_FIELD_GROUPS = {
-    "user payer": N_("The user name is not valid"),
-    "password": N_("The password is missing or wrong"),
-    "new_password": N_(
-        "The new password must have at least 8 characters and be hard to guess. Use several unrelated words"
-    ),
-    "passkey credential": N_("The passkey was not accepted. Try again, or use another passkey"),
-    "amount amount_minor": N_("The amount must be above zero, and must not exceed the maximum"),
-    "account payee payee_account": N_("Enter another account, exactly as it is shown with its code"),
-    "bank payer_account": N_("Choose one of your own accounts"),
-    "counterparty": N_("Enter a user name or an account"),
-    "memo": N_("The memo must be one line of at most 140 characters"),
-    "description": N_("The description must be a short line of text"),
-    "end_to_end_id": N_("The order number must be one line of at most 35 characters"),
-    "name": N_("The name must be a short line of text"),
-    "first last first_date last_date decided_before": N_(
-        "Enter valid dates. The last day must not be before the first day"
-    ),
-    "mandate": N_(
-        "A mandate needs a period and two limits. The limit per charge must not exceed the limit per period"
-    ),
-    "scopes": N_("Choose at least one permission"),
-    "daily_limit_minor": N_("A key that can pay needs a daily limit above zero. Other keys cannot have a limit"),
-    "url": N_("The URL must be a public HTTPS address"),
-}
-_BY_FIELD = {field: message for fields, message in _FIELD_GROUPS.items() for field in fields.split()}
 _BY_CODE = {
     "invalid_request": N_("An entry is missing or not valid. Check your entries"),
     "unauthenticated": N_("Your login has failed or expired. Log in again"),
@@ -84,30 +62,41 @@ _OTHER_ERROR = N_("An error has occurred. If it happens again, contact the opera
 
 
 class FormError(InvalidArgument):
-    """A mistake in a form. The message is already in the customer's language."""
+    """A mistake in a form, or in its ``field``. The message is already in the language of the page."""
 
     reason = TRANSLATED
 
+    def __init__(self, message: str, field: str = "") -> None:
+        super().__init__(message)
+        self.field = field
 
-def localize(error: Exception) -> Problem:
-    """Convert an exception to a problem whose ``detail`` is in the customer's language."""
+
+def localize(error: Exception, fields: Mapping[str, str] | None = None) -> Problem:
+    """Convert an exception to a problem whose ``detail`` is for people, and in the language of the page.
+
+    If one of the form's fields is at fault, the problem's member ``field`` names it. ``fields`` maps the API's
+    fields to the form's, where only this form calls them differently.
+    """
     problem = to_problem(error)
-    if _is_english() or problem.cause == TRANSLATED:
-        return problem
     # The fields of a conflict are valid. They only differ from those of an earlier request.
     invalid = () if problem.code == "idempotency_conflict" else problem.violations
-    by_field = (_BY_FIELD.get(field.partition(".")[0]) for field in dict(invalid))
-    message = _BY_REASON.get(problem.cause) or next(
-        filter(None, by_field), _BY_CODE.get(problem.code, _OTHER_ERROR)
-    )
+    rules = {to_form_field(name, fields or {}): rule for name, rule in invalid}
+    field = next((name for name in rules if name in SENTENCES or name in SUBJECTS), next(iter(rules), ""))
+    if at_fault := error.field if isinstance(error, FormError) else field:
+        problem.members.setdefault("field", at_fault)
+
+    is_mistake = bool(rules) and problem.code == "invalid_request"
+    if problem.cause == TRANSLATED or (_is_english() and not is_mistake):
+        return problem
+    # The rules of the routes' own parameters are worded by a library, for programmers.
+    has_english_rule = _is_english() and not isinstance(error, RequestValidationError)
+    if has_english_rule and (field in SUBJECTS or field not in SENTENCES):
+        detail = f"{SUBJECTS.get(field, 'An entry')} {rules[field]}"
+    else:
+        by_code = _BY_CODE.get(problem.code, _OTHER_ERROR)
+        detail = _(_BY_REASON.get(problem.cause) or SENTENCES.get(field, by_code))
     return Problem(
-        problem.status,
-        problem.code,
-        _(message),
-        problem.violations,
-        problem.headers,
-        TRANSLATED,
-        **problem.members,
+        problem.status, problem.code, detail, problem.violations, problem.headers, TRANSLATED, **problem.members
     )
 
 
@@ -116,14 +105,21 @@ def explain(error: Exception) -> str:
     return to_sentence(localize(error).detail).removesuffix(".") + "."
 
 
+def to_notice(error: Exception) -> Markup:
+    """Return the paragraph that explains an error. static/mistakes.js moves it to the field that is at fault."""
+    problem = localize(error)
+    field = Markup(' data-field="{}"').format(problem.members["field"]) if "field" in problem.members else ""
+    return Markup('<p class="notice red" role="alert"{}>{}</p>').format(field, explain(problem))
+
+
 def describe_decline(reason: str) -> str:
     """Describe a decline reason, such as ``account_frozen``, in the customer's language, with no full stop."""
     return _(describe_reason(reason))
 
 
 def to_sentence(message: str) -> str:
-    """Capitalize a message, and write the name of a field at its start as words."""
-    return re.sub(r"^\w+:|^\w", lambda start: start[0].replace("_", " ").capitalize(), message)
+    """Capitalize a message."""
+    return message[:1].upper() + message[1:]
 
 
 def _is_english() -> bool:

@@ -8,7 +8,12 @@
   const ROUNDS_MAX = 3; // A further passkey needs a confirmation, its creation, and the request that adds it.
   const texts = document.body.dataset; // from page_parts.html.j2
 
-  class PasskeyProblem extends Error {}
+  class PasskeyProblem extends Error {
+    constructor(message, field) {
+      super(message);
+      this.field = field;
+    }
+  }
 
   // Not parseRequestOptionsFromJSON and toJSON, which older browsers and some password managers lack.
   const decode = (text) => Uint8Array.from(atob(text.replace(/-/g, "+").replace(/_/g, "/")), (c) => c.charCodeAt(0));
@@ -40,10 +45,11 @@
     return ceremony === "create" ? texts.textNotAdded : texts.textNotConfirmed;
   }
 
-  function show(form, text) {
+  function show(form, text, field) {
     const notice = Object.assign(document.createElement("p"), { className: "notice red passkey-problem" });
     notice.setAttribute("role", "alert");
     notice.textContent = text[0].toUpperCase() + text.slice(1) + (text.endsWith(".") ? "" : ".");
+    if (field) notice.dataset.field = field; // for mistakes.js
     form.append(notice);
     notice.scrollIntoView({ block: "nearest" });
   }
@@ -57,12 +63,12 @@
       if (response.headers.get("Content-Type") !== "application/problem+json") return response;
       const problem = await response.json();
       try {
-        if (!problem.ceremony || round === ROUNDS_MAX) throw new PasskeyProblem(problem.detail);
+        if (!problem.ceremony || round === ROUNDS_MAX) throw new PasskeyProblem(problem.detail, problem.field);
         answer = { [HEADERS[problem.ceremony]]: await perform(problem.ceremony, JSON.parse(problem.options)) };
         url = problem.resume_at || url;
       } catch (error) {
         if (!(error instanceof PasskeyProblem)) throw error;
-        show(form, error.message);
+        show(form, error.message, error.field);
         return null;
       }
     }

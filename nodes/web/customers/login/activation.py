@@ -68,7 +68,7 @@ async def set_password(request: Request, console: CurrentConsole, form: _Form) -
     refuse_if_passkeys_only(console)
     checked = await _check(request, console, form)
     if form.new_password != form.repeated:
-        raise FormError(_("New password: the two entries differ; type the password again in both fields"))
+        raise FormError(_("The two passwords differ. Type the new password again in both fields"), "repeated")
     order = pb.ActivateRequest(token=form.token, code=form.code, new_password=form.new_password)
     return await _activate(request, console, order, checked)
 

@@ -9,11 +9,11 @@ from typing import Annotated
 
 from fastapi import APIRouter, Depends, Form, Request, Response
 
-from interbank import ClientError, NotFound, ResourceExhausted
+from interbank import ClientError, InvalidArgument, NotFound, ResourceExhausted
 from interbank.v1.activation_pb2 import RequestLinkRequest
 from nodes.web.base.i18n import _, current_locale, language_tag
 from nodes.web.base.pages import page, redirect
-from nodes.web.base.problems import localize
+from nodes.web.base.problems import FormError, localize
 from nodes.web.base.sessions import call_as_visitor
 from nodes.web.base.state import CurrentConsole
 
@@ -46,7 +46,15 @@ async def request_link(
     except ClientError as error:  # Its message may contain an internal address.
         if isinstance(error, ResourceExhausted):
             message = _("Too many links have been requested. Try again in a few minutes")
+        elif isinstance(error, InvalidArgument):
+            message = _("Enter your email address or your user name")
         else:
             message = _("the service did not respond: try again in a moment")
-        return page(request, "new_link.html.j2", localize(error).status, error=message, typed=typed)
+        return page(
+            request,
+            "new_link.html.j2",
+            localize(error).status,
+            error=FormError(message, "address_or_name"),
+            typed=typed,
+        )
     return redirect("/new-link?sent")

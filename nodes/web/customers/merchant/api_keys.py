@@ -11,9 +11,7 @@ from interbank.api_keys import creation_request
 from interbank.v1 import api_key_pb2 as pb
 from nodes.web.base.amounts import read_amount
 from nodes.web.base.forms import errors_in_form
-from nodes.web.base.i18n import _
 from nodes.web.base.pages import load_page, page, receipt
-from nodes.web.base.problems import FormError
 from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import CurrentConsole
 
@@ -38,10 +36,7 @@ class _NewKey(BaseModel):
 
     def to_request(self, currency: str) -> pb.CreateApiKeyRequest:
         """Return the gateway's request. Raises `InvalidArgument`."""
-        try:
-            limit_minor = read_amount(self.daily_limit, currency) if self.daily_limit else None
-        except ValueError as error:
-            raise FormError(_("Daily limit: %(problem)s") % {"problem": error}) from error
+        limit_minor = read_amount(self.daily_limit, currency, "daily_limit") if self.daily_limit else None
         expires_in = timedelta(days=self.days) if self.days else None
         return creation_request(self.password.get_secret_value(), self.name, self.scope, limit_minor, expires_in)
 

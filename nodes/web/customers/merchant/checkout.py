@@ -20,15 +20,11 @@ from nodes.presentation.mandates import PERIODS
 from nodes.web.base.amounts import read_amount
 from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import load_page, page, receipt, redirect
+from nodes.web.base.problems import localize
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
 
 router = APIRouter(prefix="/account")
-
-
-def _minor(text: str, currency: str) -> int:
-    """Return the amount in a field, or 0 if it is empty. Raises `InvalidArgument`."""
-    return read_amount(text, currency) if text else 0
 
 
 # -- mandates -------------------------------------------------------------------
@@ -82,7 +78,7 @@ async def charge(
 ) -> Response:
     """Submit a charge under a mandate once, and show its receipt or the reason why it failed."""
     with errors_in_form(request, "account_answer.html.j2", payment_id=form.payment_id):
-        amount_minor = _minor(form.amount, console.config.currency)
+        amount_minor = read_amount(form.amount, console.config.currency)
         order = pb.ChargeRequest(
             payment_id=form.payment_id, mandate_id=mandate_id, amount_minor=amount_minor, memo=form.memo
         )
@@ -115,11 +111,21 @@ async def list_requests(
     """Show the user's payment requests that match a search. A merchant also sees the form for a new request."""
     if session.role == "auditor" and not search.user:
         return redirect("/accounts")
-    listed = await _search_requests(console, session, search)
+    try:
+        listed, error = await _search_requests(console, session, search), None
+    except InvalidArgument as mistake:
+        listed, error = pb.ListPaymentRequestsResponse(), localize(mistake, {"end_to_end_id": "q"})
     own = payment_pb2.GetBalanceRequest(user=search.user)
     funds = Balances.from_proto(await session.call(console, own))
     context = {"user": search.user, "after": search.after, "search": search, "listed": listed, "funds": funds}
-    return page(request, "account_requests.html.j2", 200, payment_id=new_payment_id(), **context)
+    return page(
+        request,
+        "account_requests.html.j2",
+        400 if error else 200,
+        error=error,
+        payment_id=new_payment_id(),
+        **context,
+    )
 
 
 async def _search_requests(
@@ -177,7 +183,6 @@ class NewRequest(BaseModel):
         message = pb.CreatePaymentRequestRequest(
             request_id=self.payment_id,
             payee_account=f"{session.user}@{self.bank}",
-            amount_minor=_minor(self.amount, currency),
             currency=currency,
             description=self.description,
             end_to_end_id=self.order_number,
@@ -185,10 +190,13 @@ class NewRequest(BaseModel):
             is_manual_capture=self.capture == "manual",
         )
         message.expires_in.FromSeconds(self.expires_in_s)
-        if self.period or self.per_charge or self.per_period:
+        asks_for_mandate = bool(self.period or self.per_charge or self.per_period)
+        if self.amount or not asks_for_mandate:
+            message.amount_minor = read_amount(self.amount, currency, may_be_zero=asks_for_mandate)
+        if asks_for_mandate:
             message.mandate.period = pb.Period.Value(f"PERIOD_{self.period.upper() or 'UNSPECIFIED'}")
-            message.mandate.per_charge_minor = _minor(self.per_charge, currency)
-            message.mandate.per_period_minor = _minor(self.per_period, currency)
+            message.mandate.per_charge_minor = read_amount(self.per_charge, currency, "per_charge")
+            message.mandate.per_period_minor = read_amount(self.per_period, currency, "per_period")
         created = await session.call(console, message)
         return created.payment_request
 
@@ -198,7 +206,8 @@ async def create_request(
     request: Request, console: CurrentConsole, session: CurrentSession, form: Annotated[NewRequest, Form()]
 ) -> Response:
     """Create a payment request, and replace the form with its payment link."""
-    with errors_in_form(request, "account_answer.html.j2", payment_id=form.payment_id):
+    fields = {"end_to_end_id": "order_number", "payee_account": "bank"}
+    with errors_in_form(request, "account_answer.html.j2", fields=fields, payment_id=form.payment_id):
         created = await form.create(console, session)
     response = receipt(request, "account_requested.html.j2", created=created)
     response.headers["HX-Trigger"] = "request-created"  # The list beside the form reloads.

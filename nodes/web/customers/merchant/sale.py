@@ -182,9 +182,9 @@ async def _describe(seller: Seller, position: _Position, view: WatchTillResponse
     return context
 
 
-def _refuse(request: Request, text: str, status: int, outcome: str = "") -> Response:
+def _refuse(request: Request, text: str, status: int, outcome: str = "", field: object = "") -> Response:
     """Respond with a message that leaves the screen as it is. static/outcome.js reads ``outcome``."""
-    response = page(request, "sale_problem.html.j2", status, text=text, outcome=outcome)
+    response = page(request, "sale_problem.html.j2", status, text=text, outcome=outcome, field=field)
     response.headers.update({"HX-Retarget": "#problem", "HX-Reswap": "innerHTML"})
     return response
 
@@ -209,7 +209,7 @@ async def _start(request: Request, seller: Seller, form: NewRequest) -> Response
         with suppress(IdempotencyConflict):  # The sale already has another amount, and is shown with it.
             await form.create(seller.console, seller.caller)
     except ClientError as error:
-        return _refuse(request, explain(error), _status_of(error))
+        return _refuse(request, explain(error), _status_of(error), field=localize(error).members.get("field"))
     return await show(request, seller, position)
 
 

@@ -15,7 +15,7 @@ from interbank.v1.payment_pb2 import ListPaymentsRequest
 from nodes.common.clock import clock
 from nodes.web.base.i18n import _
 from nodes.web.base.pages import page
-from nodes.web.base.problems import FormError, explain
+from nodes.web.base.problems import FormError
 from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
 from nodes.web.customers.wallet.account import Day
@@ -34,14 +34,15 @@ async def takings(
     """Show the takings from ``start`` until before ``end``, which are local times. The default is today."""
     days = _recent_days(console)
     start, end = (start, end) if start or end else days["today"]
-    totals, problem, status = None, "", 200
+    totals, status = None, 200
+    problem: Exception | None = None
     try:
         query = _parse_period(start, end, ZoneInfo(console.config.time_zone))
         totals = await session.call(console, query)
     except InvalidArgument as error:
-        problem, status = explain(error), 400
+        problem, status = error, 400
     except _NO_ANSWER:
-        problem, status = _("The takings are not available yet. Try again in a few seconds."), 503
+        problem, status = FormError(_("The takings are not available yet. Try again in a few seconds.")), 503
     return page(request, "takings.html.j2", status, days=days, period=(start, end), totals=totals, problem=problem)
 
 
@@ -77,7 +78,10 @@ async def find_sale(
         midnight = datetime.combine(day, time(), ZoneInfo(console.config.time_zone))
         query.filter.decided_from.FromDatetime(midnight)
         query.filter.decided_before.FromDatetime(midnight + timedelta(days=1))
-    found = await session.call(console, query)
+    try:
+        found = await session.call(console, query)
+    except InvalidArgument as error:
+        return page(request, "takings_search.html.j2", 400, text=text, day=day, error=error)
     return page(
         request,
         "takings_search.html.j2",
@@ -102,19 +106,21 @@ def _recent_days(console: Console) -> dict[str, tuple[str, str]]:
 
 def _parse_period(start: str, end: str, zone: ZoneInfo) -> GetDailySalesRequest:
     """Return the query for the form's two fields. Raises `FormError`."""
-    start_s, end_s = _parse_time(start, zone), _parse_time(end, zone)
+    start_s, end_s = _parse_time("start", start, zone), _parse_time("end", end, zone)
     if end_s <= start_s:
-        raise FormError(_("The end must be after the start. If you close after midnight, choose the next day"))
+        raise FormError(
+            _("The end must be after the start. If you close after midnight, choose the next day"), "end"
+        )
     query = GetDailySalesRequest()
     query.start_time.FromSeconds(start_s)
     query.end_time.FromSeconds(end_s)
     return query
 
 
-def _parse_time(text: str, zone: ZoneInfo) -> int:
+def _parse_time(field: str, text: str, zone: ZoneInfo) -> int:
     """Return a local time in Unix seconds. If the clocks repeat that time, its first occurrence counts."""
     with suppress(ValueError):
         local = datetime.strptime(text, _FIELD_FORMAT).replace(tzinfo=zone)
         if date(1970, 1, 1) < local.date() < date(8999, 1, 1):
             return int(local.timestamp())
-    raise FormError(_("Enter a valid date and time for both the start and the end"))
+    raise FormError(_("Enter a valid date and time for both the start and the end"), field)

@@ -516,8 +516,14 @@ def _classify(error: ClientError, order: pb.ApproveRequest) -> Result:
     if isinstance(error, Rejected):
         if PASSKEY_FIELD in dict(error.violations):
             raise error
+        if (
+            order.HasField("transfer")
+            and isinstance(error, NotFound)
+            and "payee_account" in dict(error.violations)
+        ):
+            raise FormError(_("This account does not exist, so nothing was paid. Check the recipient")) from None
         if order.HasField("transfer") and isinstance(error, InvalidArgument):
-            raise FormError(explain(error)) from None
+            raise FormError(explain(error), str(localize(error).members.get("field", ""))) from None
         return Result.REJECTED
     if error.may_have_moved:
         return Result.UNKNOWN

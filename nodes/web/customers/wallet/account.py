@@ -107,12 +107,16 @@ async def account(
         session.is_cashier and not request.url.query
     ):  # Every way home leads here. Her history's links have a query.
         return redirect("/account/desk")
-    activity = await _read_activity(console, session, search)
+    try:
+        activity, status = await _read_activity(console, session, search), 200
+    except InvalidArgument as error:  # The filter's form shows the mistake, in front of the whole history.
+        activity, status = await _read_activity(console, session, _History(user=search.user)), 400
+        activity["error"] = error
     is_till = has_till_cookie(request, console.server.tls)
     has_mandates = session.role == "customer" and await _may_have_mandates(console, session)
     payout_status = await payout.find_status(console, session) if session.role == "customer" else None
     links = {"is_till": is_till, "has_mandates": has_mandates, "payout_status": payout_status}
-    return page(request, "account.html.j2", 200, **links, **activity)
+    return page(request, "account.html.j2", status, typed=search, **links, **activity)
 
 
 async def _may_have_mandates(console: Console, session: Session) -> bool:
@@ -271,7 +275,5 @@ async def statement(
         async for part in parts:
             shown[part.summary] = shown.get(part.summary, ()) + part.movements
     except (InvalidArgument, ResourceExhausted, Unavailable) as error:
-        return page(
-            request, "account_statement.html.j2", localize(error).status, error=localize(error).detail, **context
-        )
+        return page(request, "account_statement.html.j2", localize(error).status, error=error, **context)
     return page(request, "account_statement.html.j2", statements=shown.items(), **context)

@@ -13,7 +13,6 @@ from interbank.v1 import payout_pb2 as pb
 from nodes.web.base.formats import format_time
 from nodes.web.base.i18n import N_, _
 from nodes.web.base.pages import load_page, page
-from nodes.web.base.problems import explain
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
 
@@ -88,7 +87,7 @@ async def request_payout(  # noqa: PLR0913
     try:
         await session.call(console, order)
     except InvalidArgument as error:
-        return page(request, "payout_answer.html.j2", 400, text=explain(error))
+        return page(request, "payout_answer.html.j2", 400, problem=error)
     return load_page(router.prefix)
 
 

@@ -78,9 +78,9 @@ async def change_password(
 ) -> Response:
     """Change the password, which replaces all sessions of the user with a new one for this browser."""
     if new_password != repeated:
-        raise FormError(_("New password: the two entries differ; type the password again in both fields"))
+        raise FormError(_("The two passwords differ. Type the new password again in both fields"), "repeated")
     login = pb.LoginRequest(user=session.user, password=password, new_password=new_password)
     try:
         return await start_session(request, console, login, load_page(f"{router.prefix}?changed=true"))
     except Unauthenticated:  # as such, it would lead to the login page
-        raise FormError(_("Password: this is not your current password; nothing was changed")) from None
+        raise FormError(_("This is not your current password. Nothing was changed"), "password") from None

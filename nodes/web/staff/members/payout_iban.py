@@ -5,13 +5,13 @@ from typing import Annotated
 from fastapi import APIRouter, Form, Request, Response
 from pydantic import BaseModel, SecretStr
 
-from interbank import InvalidArgument
 from interbank.v1 import payout_pb2 as pb
 from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import load_page
+from nodes.web.base.problems import FormError
 from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import CurrentConsole
-from nodes.web.staff.members.users import UserName
+from nodes.web.staff.members.users import OWN_PASSWORD, UserName
 
 router = APIRouter(prefix="/users")
 
@@ -37,9 +37,9 @@ async def set_iban(
     change = pb.SetPayoutDestinationRequest(user=name, reason=order.reason)
     if not order.removes:
         if not order.iban:  # The gateway would take that for a removal.
-            raise InvalidArgument("enter an IBAN")
+            raise FormError("enter an IBAN", "iban")
         change.iban, change.holder, change.bank = order.iban, order.holder, order.bank
         change.operator_password = order.operator_password.get_secret_value()
-    with errors_in_form(request, "users_answer.html.j2"):
+    with errors_in_form(request, "users_answer.html.j2", fields=OWN_PASSWORD):
         await session.call(console, change)
     return load_page(f"/users/{name}")

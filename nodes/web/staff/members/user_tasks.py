@@ -17,11 +17,12 @@ from interbank.deadlines import deadlines
 from interbank.v1 import access_pb2, account_pb2, payment_pb2
 from interbank.v1 import admin_pb2 as pb
 from nodes.spreadsheets.leavers_file import UnreadableList, read_leavers
+from nodes.web.base.amounts import read_amount
 from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import load_page, page, receipt
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
-from nodes.web.staff.members.users import UserName, find_user, parse_field_amount
+from nodes.web.staff.members.users import OWN_PASSWORD, UserName, find_user, read_merchant, read_user_name
 
 _Kind = Literal["stall", "cashier"]
 
@@ -68,21 +69,23 @@ async def add_merchant(
     request: Request, console: CurrentConsole, session: CurrentSession, order: Annotated[_NewMerchant, Form()]
 ) -> Response:
     """Add and invite a stall or a cashier, and deposit a cashier's float."""
+    currency, is_cashier = console.config.currency, order.kind == "cashier"
 
-    def parse(field: str, text: str) -> int | None:
-        return parse_field_amount(field, text, console.config.currency) if text else None
+    def read_optional(field: str, text: str) -> int | None:
+        return read_amount(text, currency, field, may_be_zero=True) if text else None
 
-    with errors_in_form(request, "user_tasks_answer.html.j2", name=order.name):
+    with errors_in_form(request, "user_tasks_answer.html.j2", fields=OWN_PASSWORD, name=order.name):
+        merchant = read_merchant(order.merchant_name, is_cashier=is_cashier)
         addition = pb.AddUserRequest(
-            name=order.name,
+            name=read_user_name(order.name),
             role=access_pb2.ROLE_CUSTOMER,
             accounts=[pb.UserAccount(bank=order.bank)],
-            merchant=pb.Merchant(name=order.merchant_name.strip(), is_cashier=order.kind == "cashier"),
+            merchant=pb.Merchant(name=merchant.name, is_cashier=is_cashier),
             limits=pb.UserLimits(
-                per_payment_minor=parse("largest top-up", order.per_payment),
-                per_day_minor=parse("total per day", order.per_day),
+                per_payment_minor=read_optional("per_payment", order.per_payment),
+                per_day_minor=read_optional("per_day", order.per_day),
             ),
-            float_minor=parse("float", order.float_amount) or 0,
+            float_minor=read_optional("float_amount", order.float_amount) or 0,
             invite=True,
             reason=order.reason,
             idempotency_key=order.idempotency_key,
@@ -110,7 +113,7 @@ async def replace_login(
     order: Annotated[_Order, Form()],
 ) -> Response:
     """Secure a member's account, and create an activation link."""
-    with errors_in_form(request, "user_tasks_answer.html.j2", name=name):
+    with errors_in_form(request, "user_tasks_answer.html.j2", fields=OWN_PASSWORD, name=name):
         securing = pb.SecureUserRequest(
             name=name,
             invite=True,
@@ -145,7 +148,7 @@ async def offboard(
     order: Annotated[_Departure, Form()],
 ) -> Response:
     """Let a member leave, and then load the member's page, which shows the payout."""
-    with errors_in_form(request, "user_tasks_answer.html.j2", name=name):
+    with errors_in_form(request, "user_tasks_answer.html.j2", fields=OWN_PASSWORD, name=name):
         if len(order.bank) != len(order.amount_minor):
             raise InvalidArgument("the form is incomplete: reload the page")
         departure = pb.OffboardUserRequest(name=name, reason=order.reason, idempotency_key=order.idempotency_key)
@@ -190,7 +193,7 @@ async def offboard_leavers(request: Request, console: CurrentConsole, session: C
     # As a parameter, the form would be read before the session has raised the limit on the size of the body.
     form = await request.form()
 
-    with errors_in_form(request, "user_tasks_answer.html.j2"):
+    with errors_in_form(request, "user_tasks_answer.html.j2", fields=OWN_PASSWORD):
         try:
             leavers = Parse(str(form.get("leavers", "")), pb.OffboardUsersRequest()).leavers
         except ParseError:

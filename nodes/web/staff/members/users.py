@@ -7,6 +7,7 @@ activation link, with which the user chooses a password or a passkey.
 """
 
 import shlex
+from collections.abc import Sequence
 from typing import Annotated, Any, Literal
 from urllib.parse import urlencode
 from uuid import uuid4
@@ -16,21 +17,27 @@ from pydantic import BaseModel, BeforeValidator, Field, SecretStr
 
 from interbank import ApiKey, InvalidArgument, NotFound
 from interbank.deadlines import deadlines
-from interbank.money import format_amount, parse_amount
-from interbank.names import fold_user, normalize_user, split_account
+from interbank.money import format_amount
+from interbank.names import fold_user, is_user_name, split_account
 from interbank.v1 import admin_pb2 as pb
 from interbank.v1 import api_key_pb2, payout_pb2
-from nodes.core.users.merchants import parse_merchant
+from nodes.core.users.merchants import parse_merchant, validate_merchant_name
 from nodes.core.users.registry import Merchant
+from nodes.web.base.amounts import read_amount
 from nodes.web.base.demo_users import has_supplied_password
 from nodes.web.base.forms import errors_in_form
+from nodes.web.base.mistakes import SENTENCES
 from nodes.web.base.pages import load_page, page, receipt
+from nodes.web.base.problems import FormError
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
 from nodes.web.staff.people import load_money
 
 _LATEST_PAYOUTS = 6
 _PAGE_SIZE = 50
+
+OWN_PASSWORD = {"password": "operator_password"}
+"""The field in which an operator confirms a change with their own password."""
 
 UserName = Annotated[str, BeforeValidator(fold_user)]
 
@@ -52,7 +59,7 @@ async def list_users(
     try:
         listed = await session.call(console, query)
     except InvalidArgument as error:
-        return page(request, "users.html.j2", 400, q=q, error=error.message)
+        return page(request, "users.html.j2", 400, q=q, error=error)
     next_query = listed.next_page_token and urlencode({"q": q, "after": listed.next_page_token})
     shown: dict[str, Any] = {"q": q, "after": after, "users": listed.users, "next_query": next_query}
     if console.config.has_mail and not (q or after):
@@ -108,15 +115,19 @@ class _Change(BaseModel):
         """Return `openings` in minor units. Raises `InvalidArgument`."""
         texts = self.openings
         if self.verb == "open" and not texts:
-            raise InvalidArgument("choose a bank and enter an opening balance, which may be 0")
-        return {
-            bank: parse_field_amount(f"opening balance at {bank}", text, currency) for bank, text in texts.items()
-        }
+            raise FormError("choose a bank and enter an opening balance, which may be 0", "opening")
+        accounts = {}
+        for bank, text in texts.items():
+            try:
+                accounts[bank] = read_amount(text, currency, may_be_zero=True)
+            except FormError as error:
+                raise FormError(f"check the opening balance at {bank}. {error}", "opening") from None
+        return accounts
 
     def limits(self, currency: str) -> dict[str, int | None]:
         """Return both limits by field. Raises `InvalidArgument`."""
         return {
-            name: parse_field_amount(f"limit {name.replace('_', ' ')}", text, currency) if text else None
+            name: read_amount(text, currency, name, may_be_zero=True) if text else None
             for name, text in (("per_payment", self.per_payment), ("per_day", self.per_day))
         }
 
@@ -124,23 +135,31 @@ class _Change(BaseModel):
         """Return the merchant that the change sets, if any. Raises `InvalidArgument`."""
         if self.verb != "merchant":
             return None
-        float_minor = parse_field_amount("float", self.float_size, currency) if self.float_size else 0
-        if self.float_size and not float_minor:
-            raise InvalidArgument("the float must be more than 0")
-        try:
-            return parse_merchant(
-                self.merchant_name, self.origins.split(), is_cashier=self.is_cashier, float_minor=float_minor
-            )
-        except ValueError as error:
-            raise InvalidArgument(str(error)) from error
+        float_minor = read_amount(self.float_size, currency, "float_size") if self.float_size else 0
+        return read_merchant(
+            self.merchant_name, self.origins.split(), is_cashier=self.is_cashier, float_minor=float_minor
+        )
 
 
-def parse_field_amount(field: str, text: str, currency: str) -> int:
-    """Return a typed amount in minor units. Raises `InvalidArgument`, whose message begins with ``field``."""
+def read_merchant(name: str, origins: Sequence[str] = (), *, is_cashier: bool, float_minor: int = 0) -> Merchant:
+    """Return the merchant that a form describes. Raises `FormError`."""
     try:
-        return parse_amount(text, currency)
+        validate_merchant_name(name)
     except ValueError as error:
-        raise InvalidArgument(f"{field}: {error}") from error
+        raise FormError(f"the name {error}", "merchant_name") from error
+    if float_minor and not is_cashier:
+        raise FormError("only a cashier can have a float", "float_size")
+    try:
+        return parse_merchant(name, origins, is_cashier=is_cashier, float_minor=float_minor)
+    except ValueError as error:
+        raise FormError(str(error), "origins") from error
+
+
+def read_user_name(text: str) -> str:
+    """Return the name of a new user. Raises `FormError`."""
+    if not is_user_name(text):
+        raise FormError(SENTENCES["user"], "name")
+    return text
 
 
 def _preview(console: Console, change: _Change) -> dict[str, object]:
@@ -164,20 +183,13 @@ async def new_user(
 ) -> Response:
     """Ask for a new user's name, role and accounts, and then show the form that adds the user."""
     try:
-        name = _parse_name(change.name) if change.verb else ""
+        name = read_user_name(change.name) if change.verb else ""
         if await find_user(console, session, name):
-            raise InvalidArgument(f"there is already a user {name}, and user names are never reused")
+            raise FormError(f"there is already a user {name}, and user names are never reused", "name")
         preview = _preview(console, change)
     except InvalidArgument as error:
-        return page(request, "users_new.html.j2", 400, change=change, error=error.message)
+        return page(request, "users_new.html.j2", 400, change=change, error=error)
     return page(request, "users_new.html.j2", 200, change=change, **preview)
-
-
-def _parse_name(text: str) -> str:
-    try:
-        return normalize_user(text)
-    except ValueError as error:
-        raise InvalidArgument(str(error)) from error
 
 
 class _Shown(_Change):
@@ -222,7 +234,7 @@ async def show_user(
     try:
         preview = _preview(console, change)
     except InvalidArgument as error:
-        return page(request, "users_details.html.j2", 400, **shown, error=error.message)
+        return page(request, "users_details.html.j2", 400, **shown, error=error)
     return page(request, "users_details.html.j2", 200, **shown, **preview)
 
 
@@ -252,7 +264,7 @@ async def change_user(
     """
     if not order.verb:
         raise InvalidArgument("the form does not say what to change")
-    with errors_in_form(request, "users_answer.html.j2"):
+    with errors_in_form(request, "users_answer.html.j2", fields=OWN_PASSWORD):
         fields, arguments = await _translate(console, name, order)
         fields |= {"name": name, "reason": order.reason, "idempotency_key": order.idempotency_key}
         report: pb.AddUserResponse | pb.SecureUserResponse | pb.ChangeUserResponse

@@ -19,13 +19,14 @@ from interbank import (
 from interbank.csv_writer import Amount, Dialect, Row
 from interbank.deadlines import deadlines
 from interbank.models import Balance, new_payment_id
-from interbank.money import parse_amount
 from interbank.names import fold_bank, split_account
 from interbank.v1 import account_pb2 as pb
 from interbank.v1.payment_pb2 import AccountStatus, TransactionKind
 from nodes.http_server.statements import RowPages, download_csv
+from nodes.web.base.amounts import read_amount
 from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import page, receipt
+from nodes.web.base.problems import localize
 from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import CurrentConsole
 from nodes.web.staff.people import load_drawers, load_owners
@@ -66,7 +67,7 @@ async def list_accounts(
     try:
         listed = await session.call(console, query, deadlines.slow_call_s)
     except InvalidArgument as error:
-        return page(request, "accounts.html.j2", 400, search=search, error=error.message)
+        return page(request, "accounts.html.j2", 400, search=search, error=localize(error, {"user": "q"}))
     return page(
         request,
         "accounts.html.j2",
@@ -110,18 +111,7 @@ class _Change(BaseModel):
 
     def amount_minor(self, currency: str) -> int:
         """Return the amount, which is 0 for a change of status. Raises `InvalidArgument`."""
-        return parse_positive_amount(self.amount, currency) if self.verb in ("deposit", "withdraw") else 0
-
-
-def parse_positive_amount(text: str, currency: str) -> int:
-    """Return the amount in an operator's form, in minor units. Raises `InvalidArgument`."""
-    try:
-        amount_minor = parse_amount(text, currency)
-    except ValueError as error:
-        raise InvalidArgument(str(error)) from error
-    if not amount_minor:
-        raise InvalidArgument("the amount must be more than 0")
-    return amount_minor
+        return read_amount(self.amount, currency) if self.verb in ("deposit", "withdraw") else 0
 
 
 @router.get("/{account}")
@@ -149,7 +139,7 @@ async def show_account(
     try:
         amount_minor = change.amount_minor(balance.currency)
     except InvalidArgument as error:
-        return page(request, "accounts_details.html.j2", 400, error=error.message, **context)
+        return page(request, "accounts_details.html.j2", 400, error=error, **context)
     return page(
         request, "accounts_details.html.j2", 200, amount_minor=amount_minor, payment_id=new_payment_id(), **context
     )
@@ -176,7 +166,9 @@ async def change_account(
     On success, a receipt replaces the form. Otherwise only the form's message and payment ID are replaced.
     """
     kind = {"": "unspecified", "withdraw": "withdrawal"}.get(order.verb, order.verb)
-    with errors_in_form(request, "accounts_answer.html.j2", payment_id=order.payment_id):
+    with errors_in_form(
+        request, "accounts_answer.html.j2", fields={"memo": "reason"}, payment_id=order.payment_id
+    ):
         change = pb.ChangeAccountRequest(
             payment_id=order.payment_id,
             kind=TransactionKind.Value(f"TRANSACTION_KIND_{kind.upper()}"),

@@ -8,15 +8,15 @@ from pydantic import BaseModel, Field
 from interbank import NotFound, Unavailable
 from interbank.deadlines import deadlines
 from interbank.models import new_payment_id
-from interbank.money import PAYMENT_MAX, format_amount
+from interbank.money import PAYMENT_MAX
 from interbank.v1 import account_pb2
 from interbank.v1 import cash_pb2 as pb
 from interbank.v1.payment_pb2 import Payment
+from nodes.web.base.amounts import amount_field, read_amount
 from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import page, receipt
 from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import CurrentConsole
-from nodes.web.staff.money.accounts import parse_positive_amount
 
 router = APIRouter(prefix="/drawers", dependencies=[requires_role_for(account_pb2.ListAccountsRequest)])
 
@@ -41,7 +41,7 @@ async def show_drawer(
     if (drawer := next((drawer for drawer in listed.drawers if drawer.account == account), None)) is None:
         raise NotFound("this is not the open account of a cashier")
     amount_minor = drawer.float_minor if resize else abs(drawer.cash_minor)
-    amount = format_amount(amount_minor, drawer.currency) if amount_minor else ""
+    amount = amount_field(amount_minor, drawer.currency) if amount_minor else ""
     context = {"drawer": drawer, "resize": resize, "amount": amount, "payment_id": new_payment_id()}
     return page(request, "drawers_details.html.j2", 200, **context)
 
@@ -70,8 +70,10 @@ async def hand_in(
     order: Annotated[_HandIn, Form()],
 ) -> Response:
     """Record a hand-in. It is safe to repeat."""
-    with errors_in_form(request, "accounts_answer.html.j2", payment_id=order.payment_id):
-        amount_minor = parse_positive_amount(order.amount, console.config.currency)
+    with errors_in_form(
+        request, "accounts_answer.html.j2", fields={"memo": "reason"}, payment_id=order.payment_id
+    ):
+        amount_minor = read_amount(order.amount, console.config.currency)
         change = pb.HandInCashRequest(account=account, previous_id=order.previous_id, reason=order.reason)
         change.amount_minor = -amount_minor if order.is_to_cashier else amount_minor
         done = await session.call(console, change, deadlines.attempt_s)
@@ -87,12 +89,14 @@ async def resize_float(
     order: Annotated[_Resizing, Form()],
 ) -> Response:
     """Raise or lower a float. It is safe to repeat."""
-    with errors_in_form(request, "accounts_answer.html.j2", payment_id=order.payment_id):
+    with errors_in_form(
+        request, "accounts_answer.html.j2", fields={"memo": "reason"}, payment_id=order.payment_id
+    ):
         change = pb.ResizeFloatRequest(
             payment_id=order.payment_id,
             account=account,
             previous_minor=order.previous_minor,
-            float_minor=parse_positive_amount(order.amount, console.config.currency),
+            float_minor=read_amount(order.amount, console.config.currency),
             reason=order.reason,
         )
         done = await session.call(console, change, deadlines.attempt_s)

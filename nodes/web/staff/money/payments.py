@@ -9,9 +9,8 @@ from zoneinfo import ZoneInfo
 from fastapi import APIRouter, Query, Request, Response
 from pydantic import BaseModel, BeforeValidator, Field
 
-from interbank import OutcomeUnknown, Unavailable
+from interbank import InvalidArgument, OutcomeUnknown, Unavailable
 from interbank.csv_writer import Amount, Dialect, Row
-from interbank.money import parse_amount
 from interbank.names import (
     fold_bank,
     fold_user,
@@ -25,11 +24,12 @@ from interbank.v1 import operator_pb2
 from nodes.core.closed_loop.short_references import parse_short_reference, short_reference
 from nodes.core.kinds import BALANCE_CHANGES
 from nodes.core.models import Kind, Outcome
-from nodes.http_server.problems import invalid_request
 from nodes.http_server.statements import RowPages, download_csv
 from nodes.presentation.explain import WITHOUT_PAYER, describe_request_state
+from nodes.web.base.amounts import read_amount
 from nodes.web.base.pages import live, page, redirect, render
 from nodes.web.base.periods import read_months
+from nodes.web.base.problems import FormError, localize
 from nodes.web.base.sessions import CurrentSession, Session
 from nodes.web.base.state import Console, CurrentConsole
 from nodes.web.customers.wallet.account import Day
@@ -87,10 +87,14 @@ async def list_payments(
         return redirect(f"/payments/{search.q}")
     if is_payment_id(search.q.lower()):
         return redirect(f"/payments/{search.q.lower()}")
+    months = {}
     try:
         months = await read_months(console, session, _MONTHS_MAX)
         found = await _search_with_names(console, session, search)
         return page(request, "payments.html.j2", error="", **found | {"months": months | found["months"]})
+    except InvalidArgument as error:
+        mistake = localize(error, dict.fromkeys(["user", "account", "short_reference"], "q"))
+        return page(request, "payments.html.j2", 400, mistake=mistake, search=search, months=months, **NAMES)
     except (Unavailable, OutcomeUnknown) as error:
         return page(request, "payments.html.j2", 503, error=error.message, search=search, months={}, **NAMES)
 
@@ -148,19 +152,14 @@ def _to_row(found: operator_pb2.FoundPayment, zone: ZoneInfo) -> Row:
 
 
 def _filters(console: Console, search: Search) -> dict[str, Any]:
-    """Return the fields of `SearchPaymentsRequest` that do not depend on ``q``. Raises `Problem`."""
+    """Return the fields of `SearchPaymentsRequest` that do not depend on ``q``. Raises `FormError`."""
 
     def midnight_us(day: date) -> int:
         return int(datetime.combine(day, time(), ZoneInfo(console.config.time_zone)).timestamp()) * 1_000_000
 
-    try:
-        amount_minor = parse_amount(search.amount, console.config.currency) if search.amount else 0
-    except ValueError as error:
-        raise invalid_request(("amount", str(error))) from error
-    if search.amount and not amount_minor:  # which would match every amount
-        raise invalid_request(("amount", "must be more than 0"))
+    amount_minor = read_amount(search.amount, console.config.currency) if search.amount else 0
     if search.first and search.last and search.last < search.first:
-        raise invalid_request(("last", "must not be before the first day"))
+        raise FormError("the last day must not be before the first day", "last")
     return {
         "outcome": Outcome[search.outcome.upper()] if search.outcome else 0,
         "kind": Kind[search.kind.upper()] if search.kind else 0,

@@ -10,8 +10,10 @@ from interbank.deadlines import deadlines
 from interbank.v1 import payout_pb2 as pb
 from nodes.presentation import payout_evidence as evidence_words
 from nodes.presentation import payouts as words
+from nodes.web.base.amounts import read_amount
 from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import load_page, page
+from nodes.web.base.problems import FormError
 from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import CurrentConsole
 from nodes.web.staff.money.payouts import read_evidence
@@ -77,9 +79,9 @@ def _to_request(form: _Form, currency: str) -> pb.ResolveDebitsRequest:
     lines = [line for line in form.withdrawals.splitlines() if line.strip()]
     try:
         parts = [evidence_words.parse_part(line, currency) for line in lines]
-        loss_minor = evidence_words.parse_loss(form.loss, currency)
     except ValueError as error:
-        raise InvalidArgument(str(error)) from None
+        raise FormError(str(error), "withdrawals") from None
+    loss_minor = read_amount(form.loss, currency, "loss", may_be_zero=True) if form.loss else 0
     return pb.ResolveDebitsRequest(
         entry_ids=form.entry, withdrawals=parts, payout_ids=form.payout, loss_minor=loss_minor, reason=form.reason
     )

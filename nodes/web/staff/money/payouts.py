@@ -24,8 +24,9 @@ from nodes.http_server.problems import to_problem
 from nodes.http_server.statements import RowPages, download_csv
 from nodes.presentation import payout_spreadsheet
 from nodes.presentation import payouts as words
-from nodes.presentation.payout_evidence import NO_ORDER_WAITS, parse_loss
+from nodes.presentation.payout_evidence import NO_ORDER_WAITS
 from nodes.presentation.reconciliation import name_period
+from nodes.web.base.amounts import read_amount
 from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import load_page, page
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
@@ -202,10 +203,7 @@ async def resolve_payouts(  # noqa: PLR0913, PLR0917 - the fields of the form
         name = f"PAYOUT_RESOLUTION_{resolution.removesuffix('_in_cash').upper()}"
         if not (payout or whole_run) or name not in pb.PayoutResolution.keys():  # noqa: SIM118 - not a dict
             raise InvalidArgument("tick at least one payout, and choose what has become of it")
-        try:
-            loss_minor = parse_loss(loss, console.config.currency)
-        except ValueError as error:
-            raise InvalidArgument(str(error)) from None
+        loss_minor = read_amount(loss, console.config.currency, "loss", may_be_zero=True) if loss else 0
         order = pb.ResolvePayoutsRequest(
             payout_ids=() if whole_run else payout,
             run_id=whole_run,

@@ -12,13 +12,13 @@ from interbank.models import new_payment_id
 from interbank.money import format_amount
 from interbank.v1.account_pb2 import ListAccountsRequest, ReversePaymentRequest
 from interbank.v1.operator_pb2 import TracePaymentRequest
+from nodes.web.base.amounts import read_amount
 from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import page, receipt
 from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import CurrentConsole
 from nodes.web.customers.wallet.payment import reversible_minor
 from nodes.web.staff.members.users import find_user
-from nodes.web.staff.money.accounts import parse_positive_amount
 
 router = APIRouter(prefix="/reversals")
 _FOR_OPERATORS = [requires_role_for(ReversePaymentRequest)]
@@ -68,11 +68,13 @@ async def reverse_payment(
     order: Annotated[_Order, Form()],
 ) -> Response:
     """Order the refund once. A receipt replaces the form, and a decline gives the form a new payment ID."""
-    with errors_in_form(request, "reversals_answer.html.j2", payment_id=order.payment_id):
+    with errors_in_form(
+        request, "reversals_answer.html.j2", fields={"memo": "reason"}, payment_id=order.payment_id
+    ):
         reversal = ReversePaymentRequest(
             payment_id=order.payment_id,
             original_id=transaction_id,
-            amount_minor=parse_positive_amount(order.amount, console.config.currency),
+            amount_minor=read_amount(order.amount, console.config.currency),
             memo=order.reason,
         )
         response = await session.call(console, reversal, deadlines.attempt_s)

@@ -6,7 +6,7 @@ operator gets a new preview instead. After an interruption, that preview shows w
 """
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from hashlib import sha256
 from typing import NamedTuple
 
@@ -16,7 +16,6 @@ from starlette.datastructures import FormData, UploadFile
 
 from interbank import InvalidArgument
 from interbank.deadlines import deadlines
-from interbank.money import parse_amount
 from interbank.names import payment_id_from_key
 from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1 import funding_pb2
@@ -27,8 +26,10 @@ from nodes.bank_statements.upload import read_upload
 from nodes.core.closed_loop.bank_transfers import Disposition, State
 from nodes.core.models import Kind
 from nodes.spreadsheets.funding_file import read_funding_file
+from nodes.web.base.amounts import read_amount
 from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import page
+from nodes.web.base.problems import FormError
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
 
@@ -90,11 +91,11 @@ async def _read_files(form: FormData) -> list[File]:
     return [(upload.filename or "the file", await upload.read()) for upload in uploads]
 
 
-def _read_amount(form: FormData, field: str, parse: Callable[[str, str], int], currency: str) -> int:
+def _read_difference(text: str, currency: str) -> int:
     try:
-        return parse(str(form.get(field, "")), currency)
+        return bank_transfers.parse_difference(text, currency)
     except ValueError as error:
-        raise InvalidArgument(f"check the {field.replace('_', ' ')}: {error}") from None
+        raise FormError(str(error), "difference") from None
 
 
 def digest_of(order: Message) -> str:
@@ -111,15 +112,15 @@ async def _import_statement(request: Request, console: Console, session: Session
     fingerprint, correction = bank_transfers.fingerprint(statement), None
     # The fields of a correction are still in the form when the operator chooses other files.
     if form.get("corrected") == fingerprint and (reason := str(form.get("reason", "")).strip()):
-        difference_minor = _read_amount(form, "difference", bank_transfers.parse_difference, currency)
+        difference_minor = _read_difference(str(form.get("difference", "")), currency)
         correction = pb.StatementCorrection(difference_minor=difference_minor, reason=reason)
     query = pb.PreviewStatementRequest(statement=statement, correction=correction)
     preview = await session.call(console, query, timeout_s)
     order, transfers = bank_transfers.request_import(statement, preview.transfers, correction), preview.transfers
     digest, refusal = digest_of(order), preview.refusal if preview.HasField("refusal") else None
     if is_done := form.get("previewed") == digest and not refusal:
-        if preview.starts_account and form.get("earlier_cash"):
-            order.earlier_cash_minor = _read_amount(form, "earlier_cash", parse_amount, currency)
+        if preview.starts_account and (cash := str(form.get("earlier_cash", "")).strip()):
+            order.earlier_cash_minor = read_amount(cash, currency, "earlier_cash", may_be_zero=True)
         done = await session.call(console, order, timeout_s)
         transfers = done.transfers
     elif "previewed" in form and not (refusal or preview.has_news):

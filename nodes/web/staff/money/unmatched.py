@@ -12,7 +12,7 @@ from pydantic import BaseModel, Field
 
 from interbank import InvalidArgument, NotFound
 from interbank.deadlines import deadlines
-from interbank.money import AMOUNT_MAX, parse_amount
+from interbank.money import AMOUNT_MAX
 from interbank.v1 import admin_pb2, payout_pb2
 from interbank.v1 import bank_statement_pb2 as pb
 from nodes.bank_statements.transfers import DISPOSITIONS
@@ -20,8 +20,10 @@ from nodes.core.closed_loop.bank_transfers import Disposition
 from nodes.core.closed_loop.payouts import UNSETTLED
 from nodes.core.closed_loop.transfer_resolutions import SEVERAL_MAX
 from nodes.presentation.cautions import CHECK_LISTED_CREDITS, warn_of_dismissals
+from nodes.web.base.amounts import read_amount
 from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import load_page, page
+from nodes.web.base.problems import FormError
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
 from nodes.web.staff.money.top_ups import KINDS, WORDS, digest_of
@@ -71,10 +73,9 @@ class _Chosen(NamedTuple):
 async def _list_kind(console: Console, session: Session, choice: _Choice) -> list[pb.BankTransfer]:
     if choice.kind not in KINDS:
         raise InvalidArgument("choose the kind of entries again")
-    try:
-        at_most_minor = parse_amount(choice.at_most, console.config.currency) if choice.at_most else AMOUNT_MAX
-    except ValueError as error:
-        raise InvalidArgument(f"check the amount: {error}") from None
+    at_most_minor = AMOUNT_MAX
+    if choice.at_most:
+        at_most_minor = read_amount(choice.at_most, console.config.currency, "at_most", may_be_zero=True)
     query, found = pb.ListUnmatchedTransfersRequest(page_size=_PAGE_SIZE), []
     async for listed in session.pages(console, query):
         for transfer in listed.transfers:
@@ -107,7 +108,10 @@ async def show_several(
     request: Request, console: CurrentConsole, session: CurrentSession, choice: Annotated[_Choice, Query()]
 ) -> Response:
     """Show the chosen entries, with the form that credits or dismisses all of them."""
-    chosen, warnings = await _choose(console, session, choice), [CHECK_LISTED_CREDITS]
+    try:
+        chosen, warnings = await _choose(console, session, choice), [CHECK_LISTED_CREDITS]
+    except FormError as error:
+        return page(request, "top_ups_choice.html.j2", 400, choice=choice, error=error, **WORDS)
     if choice.verb == "dismiss":
         warnings = warn_of_dismissals((transfer.state, transfer.entry.is_credit) for transfer in chosen.transfers)
     context = {"choice": choice, "chosen": chosen, "warnings": warnings}
@@ -202,9 +206,6 @@ async def resolve_transfer(  # noqa: PLR0913, PLR0917 - the fields of the form
         order.keep_payouts = keep_payouts
         if take_back.strip():
             order.take_back_account = take_back_account.strip()
-            try:
-                order.take_back_minor = parse_amount(take_back.strip(), console.config.currency)
-            except ValueError as error:
-                raise InvalidArgument(f"check the amount: {error}") from None
+            order.take_back_minor = read_amount(take_back, console.config.currency, "take_back", may_be_zero=True)
         await session.call(console, order, deadlines.slow_call_s)
         return load_page(f"/top-ups/{transfer_id}")
