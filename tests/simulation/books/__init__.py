@@ -1,7 +1,7 @@
 """Plays random months of a closed loop, and compares the cluster with independent models.
 
-`cluster` runs the real gateway and banks, and each seed plays two histories on them. In `play`, anything can
-happen, and `model` does its own bookkeeping. In `incidents`, staff decide correctly, and `entitlements` checks
-that nobody gets money twice. Run ``make simulate-books``, or repeat one seed with
-``make simulate-books RUNS=1 SEED=n``.
+`cluster` runs the real gateway and banks, and each seed plays two histories on them. In `play` and its
+`uploads`, anything can happen at three banks, and `model` does its own bookkeeping, with `debts`. In `incidents`,
+staff decide correctly, and `entitlements` checks that nobody gets money twice. Even seeds use SQLite, and odd
+seeds PostgreSQL. Run ``make simulate-books``, or repeat one seed with ``make simulate-books RUNS=1 SEED=n``.
 """

@@ -6,9 +6,10 @@ from datetime import date, datetime
 from interbank.names import format_transaction_id
 from interbank.v1 import bank_statement_pb2
 from interbank.v1 import reconciliation_pb2 as pb
-from nodes.core.models import THE_BANK, Kind
+from nodes.core.models import THE_BANK, Decision, Kind
 from tests.simulation.books.cluster import Cluster
-from tests.simulation.books.model import BANK, HELD, OWED, ZONE, Model, Movement
+from tests.simulation.books.debts import Settlement
+from tests.simulation.books.model import HELD, OWED, ZONE, Model, Movement
 
 
 def require_equal(found: object, expected: object, what: str) -> None:
@@ -17,15 +18,15 @@ def require_equal(found: object, expected: object, what: str) -> None:
 
 
 def read_movements(cluster: Cluster) -> list[Movement]:
-    """Return the committed transactions in the gateway's log."""
+    """Return the committed transactions in the gateway's log, other than settlements."""
     movements = []
     for decision in cluster.read_decisions():
         order = decision.transaction
-        if decision.is_committed:
+        if decision.is_committed and order.kind is not Kind.SETTLEMENT:
             movement = Movement(
                 format_transaction_id(*order.key),
                 decision.sequence,
-                datetime.fromtimestamp(decision.decided_at_us // 1_000_000, ZONE).date(),
+                _day_of(decision),
                 "" if order.payer == THE_BANK else f"{order.payer}@{order.payer_bank}",
                 "" if order.payee == THE_BANK else f"{order.payee}@{order.payee_bank}",
                 order.amount_minor,
@@ -33,6 +34,21 @@ def read_movements(cluster: Cluster) -> list[Movement]:
             )
             movements.append(movement)
     return movements
+
+
+def read_settlements(cluster: Cluster) -> list[Settlement]:
+    """Return the committed settlements. The payee of such a transaction is the debtor, whose debt it cancels."""
+    settlements = []
+    for decision in cluster.read_decisions():
+        order = decision.transaction
+        if decision.is_committed and order.kind is Kind.SETTLEMENT:
+            debt = order.payee_bank, order.payer_bank, order.amount_minor, int.from_bytes(order.original_id[:8])
+            settlements.append(Settlement(decision.sequence, *debt, _day_of(decision)))
+    return settlements
+
+
+def _day_of(decision: Decision) -> date:
+    return datetime.fromtimestamp(decision.decided_at_us // 1_000_000, ZONE).date()
 
 
 def list_unmatched(cluster: Cluster) -> dict[str, bank_statement_pb2.BankTransfer]:
@@ -51,7 +67,7 @@ def link_credits(cluster: Cluster, model: Model, ordered: set[str]) -> None:
     unknown = {movement.id for movement in model.movements if not movement.is_opening}
     unknown -= ordered | model.credits.keys()
     credited = model.credited_ids()
-    for entry_id, row in reversed(model.records.rows.items()):
+    for entry_id, row in (item for records in model.accounts.values() for item in reversed(records.rows.items())):
         if unknown and entry_id not in credited:
             transfers = cluster.call("ListUnmatchedTransfers", id=entry_id).transfers
             assert transfers, f"{row} is not recorded"
@@ -62,14 +78,14 @@ def link_credits(cluster: Cluster, model: Model, ordered: set[str]) -> None:
     assert not unknown, f"nobody has ordered {unknown}"
 
 
-def check_transfers(cluster: Cluster, model: Model, genuine: Counter) -> None:
-    """Require that each recorded credit is credited once, dismissed or listed.
+def check_transfers(cluster: Cluster, model: Model, bank: str, genuine: Counter) -> None:
+    """Require that each recorded credit of a bank is credited once, dismissed or listed.
 
     ``genuine`` counts the keys that any file has contained.
     """
-    records, deposited = model.records, Counter()
+    records, deposited = model.accounts[bank], Counter()
     for movement in model.movements:
-        if movement.id in model.credits:
+        if movement.id in model.credits and movement.payee.endswith(f"@{bank}"):
             deposited[key := model.credits[movement.id][1]] += 1
             require_equal(movement.amount_minor, key.amount_minor, f"the deposit for {key}")
     assert not deposited - genuine, f"credited more than once: {deposited - genuine}"
@@ -81,11 +97,11 @@ def check_transfers(cluster: Cluster, model: Model, genuine: Counter) -> None:
             is_resolved = entry_id in credited or bool(row.disposition)
             is_resolved |= any(payout in model.resolved for payout in row.entry.order.payouts)
             require_equal(entry_id in listed, not is_resolved, f"whether {row} is listed")
-    [account] = cluster.call("ListUnmatchedTransfers").accounts
+    [account] = (it for it in cluster.call("ListUnmatchedTransfers", page_size=1).accounts if it.bank == bank)
     require_equal(
-        (account.bank, account.first_date, account.imported_through, account.balance_minor),
-        (BANK, str(records.first_day or ""), str(records.end.day) if records.end else "", records.balance_minor),
-        "the real account",
+        (account.first_date, account.imported_through, account.balance_minor),
+        (str(records.first_day or ""), str(records.end.day) if records.end else "", records.balance_minor),
+        f"the real account of {bank}",
     )
 
 

@@ -1,11 +1,13 @@
-"""A closed loop with two banks in this process, which can be killed, backed up and recovered.
+"""A closed loop with three banks in this process, which can be killed, backed up and recovered.
 
-The engines, the services, the SQLite files, the commit log and the recovery are real. Only the network and the
-wall clock are not. The methods block, and the nodes run only during a call.
+The engines, the services, the databases, the commit log and the recovery are real. Only the network and the
+wall clock are not. The methods block, and the nodes run only during a call. The banks use SQLite. So does the
+gateway, which keeps the books, unless it is given a PostgreSQL server.
 """
 
 import asyncio
 import json
+import os
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -49,24 +51,28 @@ from nodes.recovery.options import RecoveryOptions
 from nodes.rpc.context import set_caller
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
+from nodes.storage import database_at
 from orchestrator.backup.recover_cluster import recover_cluster
 from orchestrator.backup.take import take_backup
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.hmac_keys import write_hmac_key
-from tests.simulation.books.model import BANK, CASH_BANK, CURRENCY, IBAN, ZONE
+from tests.simulation.books.model import BANK, CASH_BANK, CURRENCY, OTHER_BANK, REAL_IBANS, ZONE
+from tests.support.cluster_files import set_database
 from tests.support.credentials import COMMIT_LOG_KEY
 from tests.support.gateway.administered import KEY, caller, hash_cheaply
 from tests.support.gateway.desk import METHODS
 from tests.support.gateway.engine import OPERATOR
 from tests.support.gateway.enrolling import CONTEXT
+from tests.support.postgres import Postgres
 from tests.support.recovery import log_location
 from tests.support.registry import banks_request, cached_hash, users_request
 from tests.support.templates import from_template
 
 _NAME, _PASSWORD = "books.local", "a password for everybody"
-_BANKS = {BANK: Bank(BANK, iban=IBAN, account_holder="Student Union"), CASH_BANK: Bank(CASH_BANK)}
+_BANKS = {name: Bank(name, iban=iban, account_holder=name) for name, iban in REAL_IBANS.items()}
+_BANKS[CASH_BANK] = Bank(CASH_BANK)
 _CONFIG = f"""\
 name: {_NAME}
 currency: {CURRENCY}
@@ -75,6 +81,7 @@ gateway: {{address: localhost:1}}
 banks:
   {BANK}: {{address: localhost:2}}
   {CASH_BANK}: {{address: localhost:3}}
+  {OTHER_BANK}: {{address: localhost:4}}
 """
 _CALL_TIMEOUT_S = 60
 
@@ -119,13 +126,14 @@ class _Connection:
 class Cluster:
     """Create it with `running_cluster`. The wall clock stands at ``now_us``, and ticks whenever it is read."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, postgres: Postgres | None) -> None:
         self.now_us = 0
         self.commits_left: int | None = None
         """If it is set, all nodes die when they have made this many more commits, and attempt another."""
         self._folder, self._backups = ClusterFolder(root), count()
         self._log = log_location(root).folder
-        self._life = ExitStack()
+        self._life, self._postgres = ExitStack(), postgres
+        self._decisions = []
 
     def set_time(self, moment: datetime) -> None:
         """Move the wall clock forwards."""
@@ -181,12 +189,14 @@ class Cluster:
         self._run(cancel_all(task))
 
     def read_decisions(self):
-        """Return the gateway's whole decision log."""
+        """Return the gateway's whole decision log. Each start of the nodes reads it afresh."""
 
         async def read():
-            return await self._engine.query(lambda state: state.store.read_decisions(0, 1_000_000))
+            after = self._decisions[-1].sequence if self._decisions else 0
+            return await self._engine.query(lambda state: state.store.read_decisions(after, 1_000_000))
 
-        return self._run(read())
+        self._decisions = self._decisions + self._run(read())
+        return self._decisions
 
     def _wait_for_accounts(self) -> None:
         self._wait_until(lambda: not (self._access.opener.remaining or self._engine.coordinator.opening))
@@ -240,7 +250,7 @@ class Cluster:
     def lose_log_tail(self) -> None:
         """Lose the gateway's database, and the part of its commit log that was not shipped. Then recover."""
         with self._stopped():
-            self._folder.database("gateway").unlink()
+            database_at(self._location).destroy()
             shutil.rmtree(self._log)
             shutil.copytree(self._folder.root / "shipped", self._log)
             self._recover()
@@ -270,11 +280,16 @@ class Cluster:
         """Write the cluster's directory, and start the cluster without customers."""
         folder = self._folder
         folder.config.write_text(_CONFIG)
+        if self._postgres:
+            set_database(
+                folder.root, "gateway", self._postgres.url(_database_name()), self._postgres.password_file
+            )
         (users := folder.root / "users.json").touch(mode=0o600)
         operator = {"name": "eve", "role": "operator", "password_hash": cached_hash(_PASSWORD)}
         users.write_text(json.dumps({"users": [operator]}))
         list(ensure_certificates(load_config(folder.config)))
         write_hmac_key(folder, folder.commit_log_key, COMMIT_LOG_KEY)
+        self._location = load_config(folder.config).database("gateway")
         self.start()
         self.call("ApplyUsers", users_request([]))
         self.call("ApplyBanks", banks_request(_BANKS, currency=CURRENCY))
@@ -282,6 +297,7 @@ class Cluster:
 
     def start(self) -> None:
         """Start all nodes on their files, and wait until the banks have learned all decisions."""
+        self._decisions, self._ends = [], self._life.enter_context(ExitStack())
         self._runner = self._life.enter_context(asyncio.Runner())
         self._runner.run(self._start())
         if self._access.registry.is_open:
@@ -295,7 +311,13 @@ class Cluster:
 
     async def _start(self) -> None:
         self._death = asyncio.get_running_loop().create_future()
-        store = await self._mortal(from_template(self._folder.database("gateway"), "gateway").open_gateway())
+        if self._postgres:
+            store = self._mortal(await database_at(self._location).open_gateway())
+            self._life.callback(store._connection.end, "killed")
+            self._ends.callback(self._expire_lease, store)
+        else:
+            store = self._mortal(await from_template(self._location, "gateway").open_gateway())
+            self._life.callback(store._connection.close)
         log = self._life.enter_context(closing(CommitLog(log_location(self._folder.root), COMMIT_LOG_KEY)))
         await log.require_current(store)
         self._state = await begin_epoch(store, ZONE, timeout_ms=600_000)
@@ -324,7 +346,8 @@ class Cluster:
         ]
         self._engines = [engine]
         for name in _BANKS:
-            ledger = await self._mortal(from_template(self._folder.database(name), "bank").open_bank(name))
+            ledger = self._mortal(await from_template(self._folder.database(name), "bank").open_bank(name))
+            self._life.callback(ledger._connection.close)
             self._engines.append(BankEngine(await load_state(name, ledger), TokenVerifier(_NAME), _fail))
         self._tasks = [asyncio.create_task(node.run()) for node in (*self._engines, access.opener)]
         await engine.query(access.put_into_force)
@@ -335,9 +358,13 @@ class Cluster:
         for engine in self._engines:
             await engine.confirm_lease()
 
-    async def _mortal(self, opening):
-        """Open a store whose commits count towards ``commits_left``."""
-        store = await opening
+    def _expire_lease(self, store) -> None:
+        """Spare the next start the wait for a dead gateway's lease. The event loop must have ended."""
+        store._connection._driver.pgconn.finish()
+        self._postgres.sql("UPDATE lease SET holder = ''", self._location)
+
+    def _mortal(self, store):
+        """Let a store's commits count towards ``commits_left``."""
         commit = store.commit
 
         async def commit_or_die(*changes):
@@ -350,8 +377,11 @@ class Cluster:
             await commit(*changes)
 
         store.commit = commit_or_die
-        self._life.callback(store._connection.close)
         return store
+
+
+def _database_name() -> str:
+    return f"books_{os.getpid()}"
 
 
 def _fail(contradiction) -> None:
@@ -359,9 +389,11 @@ def _fail(contradiction) -> None:
 
 
 @contextmanager
-def running_cluster(root: Path, moment: datetime) -> Iterator[Cluster]:
+def running_cluster(root: Path, moment: datetime, postgres: Postgres | None = None) -> Iterator[Cluster]:
     """Provide a new cluster in an empty directory, whose clock begins at ``moment``."""
-    cluster = Cluster(root)
+    if postgres:
+        postgres.create_database(_database_name())
+    cluster = Cluster(root, postgres)
     cluster.set_time(moment)
     # Calls are made one at a time, so reads need not pause to leave time for payments.
     with patch("time.time_ns", cluster.read_time_ns), patch.object(read_schedule, "DEBT_MAX_S", 0):
@@ -371,3 +403,5 @@ def running_cluster(root: Path, moment: datetime) -> Iterator[Cluster]:
         finally:
             cluster.kill()
             set_zone(None)
+            if postgres:  # Each recovery has left a schema behind.
+                postgres.sql(f"DROP DATABASE {_database_name()} WITH (FORCE)")

@@ -10,6 +10,7 @@ from uuid import UUID
 
 from tests.simulation.books.cluster import Cluster, running_cluster
 from tests.simulation.books.model import DAY, ZONE
+from tests.support.postgres import Postgres
 
 FIRST_DAY = date(2026, 3, 22)
 """A short run still crosses the end of a month, and the start of daylight saving time."""
@@ -25,13 +26,13 @@ class History(ABC):
         self._cluster, self._random, self._today = cluster, random, FIRST_DAY
 
     @classmethod
-    def play(cls, seed: int, days: int, root: Path) -> Counter[str]:
+    def play(cls, seed: int, days: int, root: Path, postgres: Postgres | None = None) -> Counter[str]:
         """Play a history in an empty directory, and return what has happened. An error's notes tell the story."""
-        with running_cluster(root, datetime.combine(FIRST_DAY, time(), ZONE)) as cluster:
+        with running_cluster(root, datetime.combine(FIRST_DAY, time(), ZONE), postgres) as cluster:
             history = cls(cluster, Random(seed))
             try:
                 history.run(days)
-            except Exception as error:
+            except BaseException as error:
                 error.add_note("\n".join([*history.story, f"This was {cls.__name__}, seed {seed}, {days} days."]))
                 raise
             return history.seen

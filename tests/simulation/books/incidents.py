@@ -222,7 +222,7 @@ class Incidents(History):
         return self._bank.export(self._bank.start_of(first), self._bank.end_of(last))
 
     def _has_started(self) -> bool:
-        return bool(self._cluster.call("ListUnmatchedTransfers").accounts[0].first_date)
+        return any(account.first_date for account in self._cluster.call("ListUnmatchedTransfers").accounts)
 
     def _upload_days(self) -> None:
         """Upload some daily files, one by one or together. New files are likelier, but any order is possible."""

@@ -1,8 +1,8 @@
 """What the books of a closed loop must say. This module imports nothing from the product.
 
-The model knows the truth about the real account, which the cluster sees only through statements. It has two other
-sources, which are facts and not rules: the committed transactions, and the IDs that the cluster gives to entries.
-Amounts are signed minor units.
+The model knows the truth about the real accounts, which the cluster sees only through statements. It has three
+other sources, which are facts and not rules: the committed transactions, the ends of the windows, and the IDs that
+the cluster gives to entries. Amounts are signed minor units.
 """
 
 from collections import Counter
@@ -12,9 +12,12 @@ from datetime import date, timedelta
 from typing import NamedTuple
 from zoneinfo import ZoneInfo
 
-BANK, CASH_BANK = "UNION", "COOP"
-"""Only the first bank has a real account."""
-IBAN, CURRENCY, ZONE = "DE89370400440532013000", "EUR", ZoneInfo("Europe/Berlin")
+from tests.simulation.books.debts import Debts, Payment, Settlement
+
+BANKS = BANK, OTHER_BANK, CASH_BANK = "UNION", "COLLEGE", "COOP"
+"""Only the first bank makes payouts, and the last has no real account."""
+REAL_IBANS = {BANK: "DE89370400440532013000", OTHER_BANK: "AT611904300234573201"}
+CURRENCY, ZONE = "EUR", ZoneInfo("Europe/Berlin")
 DAY = timedelta(days=1)
 STALLS = f"cafe@{BANK}", f"kiosk@{CASH_BANK}"
 FLOATS_MINOR = {f"desk1@{BANK}": 30_000, f"desk2@{BANK}": 20_000, f"desk3@{CASH_BANK}": 10_000}
@@ -114,7 +117,7 @@ class Row:
 
     @property
     def disposition(self) -> str:
-        """Why staff have dismissed a credit, or an empty string."""
+        """Why staff have dismissed a credit, or how they have marked a debit, or an empty string."""
         return self.answers[-1][1] if self.answers else ""
 
 
@@ -130,7 +133,7 @@ def count_keys(entries: Iterable[Entry]) -> Counter[Key]:
 
 @dataclass
 class Records:
-    """What the cluster knows about the real account. A recovery returns to an earlier copy of it."""
+    """What the cluster knows about one real account. A recovery returns to an earlier copy of it."""
 
     first_day: date | None = None
     first_position: int = 0
@@ -146,6 +149,10 @@ class Records:
     def balance_minor(self) -> int:
         """The balance that the next statement must continue."""
         return self.opening_minor + total(self.counted) + sum(total(gap) for _, gap in self.gaps)
+
+    def first_day_by(self, last_day: date) -> date | None:
+        """Return the first day of the statements, unless they begin after ``last_day``."""
+        return self.first_day if self.first_day and self.first_day <= last_day else None
 
     def find_new(self, file: File) -> Counter[Key]:
         """Return the entries that an import of the file would add."""
@@ -225,10 +232,14 @@ class Records:
 
 @dataclass
 class Model:
-    """The books of both banks."""
+    """The books of all banks."""
 
-    records: Records = field(default_factory=Records)
+    accounts: dict[str, Records] = field(default_factory=lambda: {bank: Records() for bank in REAL_IBANS})
     movements: list[Movement] = field(default_factory=list)
+    """The committed transactions, other than the ``settlements``."""
+    settlements: list[Settlement] = field(default_factory=list)
+    window_ends: dict[int, int] = field(default_factory=dict)
+    """The last sequence number of each closed window, unless a recovery has lost that window."""
     cash: set[str] = field(default_factory=set)
     """The IDs of the deposits and withdrawals that staff have marked as cash."""
     credits: dict[str, tuple[str, Key]] = field(default_factory=dict)
@@ -240,8 +251,8 @@ class Model:
 
     def reconcile(self, bank: str, last_day: date, last_sequence: int, window: int) -> Counter[str]:
         """Return the amount of each line. For the present, ``window`` is 0."""
-        records = self.records if bank == BANK else Records()
-        first_day = records.first_day if records.first_day and records.first_day <= last_day else None
+        records = self.accounts.get(bank, Records())
+        first_day = records.first_day_by(last_day)
         movements = [movement for movement in self.movements if movement.sequence <= last_sequence]
         booked = {
             entry_id: row
@@ -252,9 +263,8 @@ class Model:
         self._add_balances(lines, bank, movements)
         for movement in movements:
             gain_minor = movement.amount_minor * (_is_at(bank, movement.payee) - _is_at(bank, movement.payer))
-            line = (
-                "PAYOUTS" if movement.id in self.payout_movements else self._line_of(movement, first_day, booked)
-            )
+            is_payout = movement.id in self.payout_movements
+            line = "PAYOUTS" if is_payout else self._line_of(movement, records, first_day, booked)
             if line == "CASH_IN_OFFICE":
                 lines[line] += gain_minor
             elif line:
@@ -265,6 +275,20 @@ class Model:
             lines["CORRECTIONS"] += corrections_minor
             lines["STARTING_SURPLUS"] += records.opening_minor - records.earlier_cash_minor
             lines["CASH_IN_OFFICE"] -= records.earlier_cash_minor
+        transfers_minor = self._add_entries(lines, bank, booked, (last_day, last_sequence, window))
+        debts = self._find_debts(bank, movements, last_sequence)
+        lines["BANK_DEBTS"] = debts.owed_minor(transfers_minor, first_day, last_day)
+        lines["OTHER_BANKS"] -= lines["BANK_DEBTS"]
+        if window:  # Nobody knows where the cash was at the close.
+            lines["CASH_IN_OFFICE"] += lines.pop("CASH_IN_DRAWERS", 0)
+        return lines
+
+    def _add_entries(
+        self, lines: Counter[str], bank: str, booked: dict[str, Row], cut: tuple[date, int, int]
+    ) -> list[int]:
+        """Add the entries of the real account, and return the amounts of those that count as settlements."""
+        records, (last_day, last_sequence, window) = self.accounts.get(bank, Records()), cut
+        first_day = records.first_day_by(last_day)
         credited = self.credited_ids(last_sequence)
         recall_days = {row.entry.recalls: row.entry.key.day for row in records.rows.values()}
         earlier = {
@@ -274,7 +298,8 @@ class Model:
         }
         entries = [row.entry for row in (booked | earlier).values()]
         sent = self._add_payouts(lines, entries, window) if bank == BANK else set()
-        booked |= {key: row for key, row in earlier.items() if sent.intersection(row.entry.order.payouts)}
+        booked = booked | {key: row for key, row in earlier.items() if sent.intersection(row.entry.order.payouts)}
+        transfers_minor = []
         for entry_id, row in booked.items():
             amount_minor = row.entry.key.amount_minor
             lines["REAL_ACCOUNT"] += amount_minor * row.is_counted
@@ -283,6 +308,9 @@ class Model:
                 payouts_minor = sum(payout.amount_minor for payout in row.entry.order.payouts)
                 lines["PAYOUTS"] += payouts_minor if amount_minor > 0 else -payouts_minor
                 lines["OTHER_DEBITS"] -= payouts_minor - abs(amount_minor)
+            elif row.disposition == "SETTLEMENT" and recall_days.get(row.entry.key, date.max) > last_day:
+                lines["OTHER_BANKS"] += amount_minor
+                transfers_minor.append(amount_minor)
             elif amount_minor < 0:
                 lines["OTHER_DEBITS"] += amount_minor
             elif entry_id in credited:
@@ -297,9 +325,16 @@ class Model:
                 lines["OTHER_CREDITS"] += amount_minor
             else:
                 lines["WAITING_CREDITS"] += amount_minor
-        if window:  # Nobody knows where the cash was at the close.
-            lines["CASH_IN_OFFICE"] += lines.pop("CASH_IN_DRAWERS", 0)
-        return lines
+        return transfers_minor
+
+    def _find_debts(self, bank: str, movements: Iterable[Movement], last_sequence: int) -> Debts:
+        payments = [
+            Payment(it.sequence, it.payer.partition("@")[2], it.payee.partition("@")[2], it.amount_minor)
+            for it in movements
+            if it.payer and it.payee
+        ]
+        settlements = [settlement for settlement in self.settlements if settlement.sequence <= last_sequence]
+        return Debts(bank, payments, settlements, self.window_ends)
 
     def _add_payouts(self, lines: Counter[str], booked: Iterable[Entry], window: int) -> set[Payout]:
         """Add the payouts that staff have paid by hand, and return those whose debits can be recognized."""
@@ -336,14 +371,16 @@ class Model:
             else:
                 lines["STALLS" if account in STALLS else "MEMBERS"] += balance_minor
 
-    def _line_of(self, movement: Movement, first_day: date | None, booked: dict[str, Row]) -> str:
+    def _line_of(
+        self, movement: Movement, records: Records, first_day: date | None, booked: dict[str, Row]
+    ) -> str:
         """Return the line of a transaction, or an empty string if it credits a booked entry."""
         if movement.payer and movement.payee:
-            return "BANK_DEBTS"
+            return "OTHER_BANKS"
         if movement.is_opening:
             return "OTHER_DEPOSITS" if first_day and movement.day >= first_day else "STARTING_SURPLUS"
         entry_id, key = self.credits.get(movement.id, ("", None))
-        if entry_id in self.records.rows:
+        if entry_id in records.rows:
             unbooked = "STARTING_SURPLUS" if first_day and key.day < first_day else "CREDITED_WITHOUT_ENTRY"
             return "" if entry_id in booked else unbooked
         if movement.id in self.cash or (movement.payer or movement.payee) in FLOATS_MINOR:

@@ -1,56 +1,49 @@
 """Chooses what members, staff, forgers and faults do on each day, and checks the books after each step."""
 
-from collections import Counter
 from collections.abc import Callable
 from copy import deepcopy
 from datetime import date, datetime, time
-from functools import cached_property
 from random import Random
 
 import pytest
 
 from interbank.v1 import bank_statement_pb2 as pb
-from nodes.rpc.errors import FailedPrecondition, RpcError
+from nodes.rpc.errors import FailedPrecondition
 from tests.simulation.books import checks
 from tests.simulation.books.cluster import Cluster, Killed
-from tests.simulation.books.history import FIRST_DAY, IBANS, WHY, History
+from tests.simulation.books.history import IBANS, WHY
 from tests.simulation.books.model import (
     BANK,
+    BANKS,
     CASH_BANK,
     CURRENCY,
     DAY,
     FLOATS_MINOR,
     NOW,
+    OTHER_BANK,
     STALLS,
     ZONE,
     Cut,
-    File,
-    Key,
-    Model,
     Payout,
-    Records,
-    Row,
     count_keys,
 )
-from tests.simulation.books.real_bank import MEMBERS, RealBank
+from tests.simulation.books.real_bank import MEMBERS, OTHER_MEMBERS
+from tests.simulation.books.uploads import Uploads
 
-_CUSTOMERS = (*MEMBERS, f"dora@{CASH_BANK}", *STALLS)
-_DISPOSITIONS = "CASH_PAID_IN", "OWN_MONEY", "SENT_BACK", "DEPOSITED_BY_HAND"
+_CUSTOMERS = (*MEMBERS, *OTHER_MEMBERS, f"dora@{CASH_BANK}", *STALLS)
+_DISPOSITIONS = "CASH_PAID_IN", "OWN_MONEY", "SENT_BACK", "DEPOSITED_BY_HAND", "SETTLEMENT"
 _STEPS_PER_DAY = 5
 
 
-class Play(History):
+class Play(Uploads):
     """One history, which `Model` judges."""
 
     def __init__(self, cluster: Cluster, random: Random) -> None:
         super().__init__(cluster, random)
-        self._bank, self._model = RealBank(random), Model()
-        self._first_day = FIRST_DAY + random.randrange(1, 4) * DAY
-        """The day with which staff begin their first statement."""
-        self._ordered, self._forged = set[str](), Counter[Key]()
+        self._ordered = set[str]()
+        self._transferred: set[tuple[int, str, str]] = set()
+        """The window, the debtor and the creditor of each debt whose real money has moved."""
         self._rejected: list[Payout] = []
-        self._forgotten_through = date.min
-        """The last day on which a part of the commit log was lost."""
         self._last_days: dict[int, date] = {}
         self._steps: dict[Callable[[], None], float] = {
             self._pay: 4,
@@ -67,7 +60,10 @@ class Play(History):
             self._pay_out: 1.2,
             self._return_payout: 1,
             self._resolve_payout: 1.5,
-            self._close_by_hand: 0.4,
+            self._close_by_hand: 0.8,
+            self._transfer_debts: 1,
+            self._settle: 1,
+            self._mark_debits: 1.5,
             self._restart: 0.3,
             self._back_up: 0.3,
             self._ship_log: 0.5,
@@ -76,11 +72,12 @@ class Play(History):
         }
 
     def run(self, days: int) -> None:
-        """Play the days, and end with a download of the whole account."""
+        """Play the days, and end with a download of each whole account."""
         self._open_accounts()
         for _ in range(days):
             for hour in sorted(self._random.sample(range(24), _STEPS_PER_DAY)):
                 self._cluster.set_time(datetime.combine(self._today, time(hour, 30), ZONE))
+                self._bank = self._banks[self._random.choice((BANK, BANK, OTHER_BANK))]
                 for _entry in range(self._random.choice((0, 0, 1, 3))):
                     self._bank.book(self._today)
                 self._take_step(self._steps)
@@ -88,23 +85,28 @@ class Play(History):
                 self._moments_us.append(self._cluster.now_us)
             self._begin_next_day()
         self._note("download everything")
-        assert self._import([self._export(self._start)]), "the whole account is refused"
-        assert not count_keys(self._bank.entries[self._start.position :]) - self._model.records.counted
+        for real in self._banks.values():
+            self._bank = real
+            assert self._import([self._export(self._start)]), "the whole account is refused"
+            assert not count_keys(real.entries[self._start.position :]) - self._records.counted
         self._check(is_thorough=True)
 
     def _check(self, *, is_thorough: bool = False) -> None:
         """Check the present and one closed window, or else all windows with their items."""
         cluster, model = self._cluster, self._model
         checks.link_credits(cluster, model, self._ordered)
-        checks.check_transfers(cluster, model, count_keys(self._bank.entries) + self._forged)
+        for name, real in self._banks.items():
+            checks.check_transfers(cluster, model, name, count_keys(real.entries) + self._forged[name])
         closed = [
             (window.number, self._last_days[window.number], window.until_sequence)
             for window in cluster.call("ListWindows", page_size=1000).windows
             if window.HasField("closed_at") and not window.is_recovered
         ]
+        model.settlements = checks.read_settlements(cluster)
+        model.window_ends = {window: sequence for window, _, sequence in closed}
         periods = closed if is_thorough else self._random.sample(closed, min(1, len(closed)))
         for window, day, sequence in (0, self._today, NOW), *periods:
-            for bank in (BANK, CASH_BANK) if is_thorough or self._random.random() < 0.2 else (BANK,):
+            for bank in BANKS if is_thorough or self._random.random() < 0.2 else (self._bank.name,):
                 checks.check_reconciliation(cluster, model, bank, window, day, sequence)
                 if is_thorough or self._random.random() < 0.05:
                     checks.check_items(cluster, bank, window)
@@ -121,6 +123,7 @@ class Play(History):
         for account, float_minor in FLOATS_MINOR.items():
             self._open(account, 0, {"name": account.partition("@")[0], "is_cashier": True})
             self._change("DEPOSIT", account, float_minor)
+        self._transfer(next(iter(FLOATS_MINOR)), OTHER_MEMBERS[0])  # Until then, nothing can be a settlement.
         self._back_up()
 
     def _open(self, account: str, opening_minor: int, merchant: dict | None = None) -> None:
@@ -131,9 +134,6 @@ class Play(History):
     def _join(self) -> None:
         self._open(guest := f"guest{len(self.story)}@{BANK}", 700)
         self._transfer(guest, STALLS[0], 300)
-
-    def _amount_minor(self) -> int:
-        return self._random.randrange(100, 3000, 50)
 
     def _transfer(self, payer: str, payee: str, amount_minor: int = 0) -> None:
         accounts = {"payer_account": payer, "payee_account": payee}
@@ -169,7 +169,7 @@ class Play(History):
         try:
             self._change(kind, account, self._amount_minor(), is_cash=self._random.random() < 0.4)
         except FailedPrecondition as refusal:
-            entries = self._cluster.call("GetPayoutEvidence", bank=BANK).entries
+            entries = self._cluster.call("GetPayoutEvidence", bank=account.partition("@")[2]).entries
             if refusal.reason != "PAYOUTS_STOPPED" or not any(it.entry.is_reversal for it in entries):
                 raise
 
@@ -188,200 +188,49 @@ class Play(History):
             self._last_days[self._open_window()] = self._today - DAY
             self._cluster.close_month()
 
-    # -- statements -------------------------------------------------------------
-
-    @cached_property
-    def _start(self) -> Cut:
-        """Where the first statement begins. Do not ask before that day."""
-        return self._random.choice((self._bank.start_of, self._bank.middle_of))(self._first_day)
-
-    def _export(self, start: Cut, end: Cut | None = None) -> File:
-        return self._bank.export(start, max(start, end or self._bank.end_of(self._today)))
-
-    def _choose_start(self, end: Cut | None) -> Cut:
-        """Return where a download begins, after files that have reached ``end``."""
-        bank = self._bank
-        if end is None:
-            return self._start
-        earlier, later = self._some_day(FIRST_DAY, end.day), min(self._today, end.day + 2 * DAY)
-        next_day = bank.start_of(min(self._today, end.day + DAY))
-        starts = end, next_day, bank.start_of(end.day), bank.start_of(earlier), bank.start_of(later)
-        return self._random.choice((*starts, bank.middle_of(max(earlier, self._first_day))))
-
-    def _choose_file(self, after: Cut | None) -> File:
-        start = self._choose_start(after)
-        day = self._random.choice((self._today, self._today - DAY, self._some_day(start.day, self._today)))
-        return self._export(start, self._random.choice((self._bank.end_of, self._bank.middle_of))(day))
-
-    def _upload(self) -> None:
-        """Upload one true file. If it is refused, follow the advice, or give up, or correct the account."""
-        if self._today < self._first_day:
-            return
-        records = self._model.records
-        file = self._choose_file(records.end)
-        if self._import([file], may_be_killed=True) or not records.end:
-            return
-        overlaps_gap = any(gap & records.find_new(file) for _, gap in records.gaps)
-        overlaps_gap |= file.start.position < records.first_position
-        if file.end > records.end and not overlaps_gap and self._random.random() < 0.7:
-            self._import([file], is_corrected=True, may_be_killed=True)
-        elif self._random.random() < 0.5:
-            assert self._import([self._export(self._start)]), "the advice does not work"
-
-    def _upload_several(self) -> None:
-        if self._today >= self._first_day:
-            files = [self._choose_file(self._model.records.end)]
-            files += [self._choose_file(files[0].end) for _ in range(self._random.randint(1, 2))]
-            if self._model.records.end:
-                files.sort(key=lambda file: (file.start, file.end))
-            self._import(files, may_be_killed=True)
-
-    def _upload_edited(self) -> None:
-        """Raise or drop one entry, and leave the balances alone."""
-        if self._today < self._first_day:
-            return
-        file = self._choose_file(self._model.records.end)
-        if entries := [entry for entry in file.entries if entry.counts]:
-            victim = self._random.choice(entries)
-            raised = victim._replace(key=victim.key._replace(amount_minor=10 * victim.key.amount_minor))
-            edited = [raised if entry == victim else entry for entry in file.entries]
-            edited = self._random.choice((edited, [entry for entry in file.entries if entry != victim]))
-            assert not self._import([file._replace(entries=edited)])
-
-    def _upload_forged(self) -> None:
-        """Add a credit, with a debit or with a higher closing balance. Only a correction repairs the latter."""
-        if self._today < self._first_day:
-            return
-        true_file = self._export(self._start)
-        credit, debit = self._bank.forge(self._today)
-        self._forged[credit.key] += 1
-        if self._random.random() < 0.5:
-            self._import([true_file._replace(entries=[*true_file.entries, credit, debit])])
-            return
-        closing_minor = true_file.closing_minor + credit.key.amount_minor
-        self._import([true_file._replace(entries=[*true_file.entries, credit], closing_minor=closing_minor)])
-        self._check()
-        self._begin_next_day()
-        next_file = self._export(max(self._start, self._bank.start_of(self._today - DAY)))
-        assert not self._import([next_file]), "the next true statement does not reveal the forgery"
-        self._import([next_file], is_corrected=True)
-
-    def _import(self, files: list[File], *, is_corrected: bool = False, may_be_killed: bool = False) -> bool:
-        """Preview and import an upload, as the console does. Return whether the cluster has accepted it."""
-        before, after = self._model.records, deepcopy(self._model.records)
-        verdicts = [after.add(file) for file in files]
-        request = pb.ImportStatementRequest(statement=self._bank.encode(files), actor="eve")
-        preview = self._cluster.call("PreviewStatement", statement=request.statement)
-        if is_corrected:
-            if verdicts != [False]:
-                return False
-            request.correction.difference_minor = after.correct(files[0], self._bank.entries, before.end.day)
-            request.correction.reason = "the bank has lost a file"
-            checks.require_equal(
-                (preview.refusal.is_correctable, preview.refusal.difference_minor),
-                (True, request.correction.difference_minor),
-                "the difference",
-            )
-            preview = self._cluster.call(
-                "PreviewStatement", statement=request.statement, correction=request.correction
-            )
-            verdicts = [True]
-        spans = [
-            (str(file.start.day), file.start.position, str(file.end.day), file.end.position) for file in files
-        ]
-        if preview.HasField("refusal"):
-            self._note("refusal", (spans, preview.refusal.message))
-            assert not all(verdicts), "a statement that continues the account is refused"
-            with pytest.raises(RpcError):
-                self._cluster.call("ImportStatement", request)
-            return False
-        self._note("correction" if is_corrected else "import", spans)
-        assert False not in verdicts, "a statement that does not continue the account is accepted"
-        if after.gaps[: len(before.gaps)] != before.gaps:
-            self._note("filled gap")
-        self._name_entries(after, files, request, preview)
-        if may_be_killed and self._random.random() < 0.3:
-            self._cluster.commits_left = self._random.randrange(6)
-        elif preview.has_news and self._random.random() < 0.1:
-            request.earlier_cash_minor = after.earlier_cash_minor = self._amount_minor()
-        self._model.records = after
-        try:
-            self._cluster.call("ImportStatement", request)
-        except Killed:
-            self._note("killed import")
-            try:
-                self._check()
-            except AssertionError:  # The only alternative is that nothing was recorded.
-                self._model.records = before
-                self._check()
-        else:
-            self._check_new_credits(before, after, is_corrected=is_corrected)
-        return True
-
-    def _name_entries(self, records: Records, files: list[File], request, preview) -> None:
-        """Record the IDs that a preview gives to the entries, and copy its accounts into the request."""
-        entries = [entry for file in files for entry in file.entries]
-        for entry, stated, transfer in zip(entries, request.statement.entries, preview.transfers, strict=True):
-            if transfer.state == pb.BANK_TRANSFER_STATE_MATCHED:
-                checks.require_equal(transfer.entry.account, entry.key.reference, "the account to credit")
-                assert entry.counts, f"{entry} would be credited"
-                stated.account = transfer.entry.account
-            if transfer.id and entry.counts:
-                row = records.rows.setdefault(transfer.id, Row(entry, is_counted=False))
-                checks.require_equal(row.entry.key, entry.key, "the entry of an ID")
-        # Of several equal entries, the possible duplicates are those from before the start.
-        for transfer in sorted(
-            preview.transfers, key=lambda it: it.state == pb.BANK_TRANSFER_STATE_POSSIBLE_DUPLICATE
-        ):
-            if row := records.rows.get(transfer.id):
-                counted = count_keys(other.entry for other in records.rows.values() if other.is_counted)
-                row.is_counted |= counted[row.entry.key] < records.counted[row.entry.key]
-
-    def _check_new_credits(self, before: Records, after: Records, *, is_corrected: bool) -> None:
-        """Require that an import has credited each new top-up, unless the balance does not vouch for it.
-
-        An import may also leave a credit to staff if it could be a known one with another date.
-        """
-        listed, recalled = checks.list_unmatched(self._cluster), {row.entry.recalls for row in after.rows.values()}
-        for entry_id in after.rows.keys() - before.rows.keys() - self._model.credited_ids():
-            key = after.rows[entry_id].entry.key
-            if key.amount_minor > 0 and key.reference in MEMBERS:
-                must_wait = key in recalled or is_corrected or not after.rows[entry_id].is_counted
-                must_wait |= key.day <= self._forgotten_through
-                has_twin = any(it.entry.key[1:] == key[1:] and it.entry.key != key for it in after.rows.values())
-                if must_wait or not has_twin:
-                    checks.require_equal(entry_id in listed, must_wait, f"whether {key} waits for staff")
-
     # -- staff's decisions ------------------------------------------------------
 
     def _resolve(self) -> None:
         """Assign or dismiss a waiting credit, not always wisely."""
-        rows, listed = self._model.records.rows, checks.list_unmatched(self._cluster)
+        rows, listed = self._records.rows, checks.list_unmatched(self._cluster)
         waiting = [key for key, row in rows.items() if key in listed and row.entry.key.amount_minor > 0]
         waiting = [key for key in waiting if not rows[key].entry.order.payouts]
         for entry_id in self._random.sample(waiting, min(2, len(waiting))):
             row, state = rows[entry_id], listed[entry_id].state
             if state != pb.BANK_TRANSFER_STATE_REVERSAL and self._random.random() < 0.4:
                 self._note("assignment", row)
-                account = self._random.choice((*MEMBERS, STALLS[0], next(iter(FLOATS_MINOR))))
+                holders = [it for it in (*_CUSTOMERS, *FLOATS_MINOR) if it.endswith(f"@{self._bank.name}")]
+                account = self._random.choice(holders)
                 self._cluster.call("ResolveTransfer", id=entry_id, account=account, despite_reversal=True, **WHY)
                 continue
-            usual = {"cash paid in": "CASH_PAID_IN", "own money": "OWN_MONEY"}.get(row.entry.kind)
-            self._dismiss(entry_id, usual or self._random.choice(_DISPOSITIONS))
+            usual = {"cash paid in": "CASH_PAID_IN", "own money": "OWN_MONEY", "settlement": "SETTLEMENT"}
+            self._dismiss(entry_id, usual.get(row.entry.kind) or self._random.choice(_DISPOSITIONS))
             if row.disposition == "SENT_BACK":
                 self._bank.book(self._today, "sent back", row.entry.key.amount_minor)
             elif row.disposition == "DEPOSITED_BY_HAND":
-                self._change("DEPOSIT", self._random.choice(MEMBERS), row.entry.key.amount_minor)
+                self._change("DEPOSIT", self._random.choice(self._bank.members), row.entry.key.amount_minor)
 
     def _change_disposition(self) -> None:
-        rows = self._model.records.rows
-        if dismissed := [entry_id for entry_id, row in rows.items() if row.disposition]:
+        rows = self._records.rows
+        if dismissed := [
+            entry_id for entry_id, row in rows.items() if row.disposition and row.entry.key.amount_minor > 0
+        ]:
             self._dismiss(self._random.choice(dismissed), self._random.choice(_DISPOSITIONS))
 
     def _dismiss(self, entry_id: str, disposition: str) -> None:
-        row = self._model.records.rows[entry_id]
+        row = self._records.rows[entry_id]
+        recalled = {other.entry.recalls for other in self._records.rows.values()}
+        if disposition == "SETTLEMENT" and row.entry.kind == "returned by hand":
+            self._refuse_mark(entry_id)
+            return
+        if disposition == "SETTLEMENT" and row.entry.kind == "recallable":
+            # A dismissed credit keeps no name, so only a reference is sure to connect it with its recall.
+            if not row.entry.key.reference:
+                return
+            if row.entry.key in recalled:
+                self._refuse_mark(entry_id)
+                return
         if not row.disposition:
-            recalled = {other.entry.recalls for other in self._model.records.rows.values()}
             row.is_dismissed_after_recall = row.entry.key in recalled
         row.answers.append((self._cluster.now_us, disposition))
         self._note("dismissal", row)
@@ -389,12 +238,56 @@ class Play(History):
             "ResolveTransfer", id=entry_id, disposition=f"TRANSFER_DISPOSITION_{disposition}", **WHY
         )
 
+    # -- debts between the banks -------------------------------------------------
+    # The real money moves before the settlement is recorded, or after it, or never.
+
+    def _transfer_debts(self) -> None:
+        """Let the banks pay most of the debts that are left in the closed windows."""
+        for window in self._model.window_ends:
+            for debt in self._cluster.call("GetWindow", number=window).window.debts:
+                if (window, debt.debtor, debt.creditor) not in self._transferred and self._random.random() < 0.8:
+                    self._transferred.add((window, debt.debtor, debt.creditor))
+                    for name, sign in (debt.debtor, -1), (debt.creditor, 1):
+                        if name in self._banks:
+                            self._banks[name].add(self._today, "settlement", sign * int(debt.amount_minor))
+
+    def _settle(self) -> None:
+        """Record the oldest window as settled. A kill may leave the debts of some pairs of banks unsettled."""
+        windows = self._cluster.call("ListWindows", page_size=1000).windows
+        if due := [window.number for window in windows if window.needs_settlement]:
+            self._note("settlement", min(due))
+            self._cluster.commits_left = self._random.choice((None, self._random.randrange(8)))
+            try:
+                self._cluster.call("SettleWindow", number=min(due), reference="a transfer", actor="eve")
+            except Killed:
+                self._note("killed settlement")
+
+    def _mark_debits(self) -> None:
+        """Mark the settlements among the debits. Also mark any other debit, or remove its mark."""
+        debits = {key: row for key, row in self._records.rows.items() if row.entry.key.amount_minor < 0}
+        chosen = {key for key, row in debits.items() if row.entry.kind == "settlement" and not row.disposition}
+        chosen |= {*self._random.sample(list(debits), min(1, len(debits)))}
+        for entry_id in sorted(chosen):
+            row = debits[entry_id]
+            if row.entry.kind in ("recall", "payout", "diverted payout") or row.entry.order.message_id:
+                self._refuse_mark(entry_id)
+            elif row.entry.kind != "payout file":
+                self._note("marked settlement" if row.entry.kind == "settlement" else "wrong mark", row)
+                self._dismiss(entry_id, "OTHER_DEBIT" if row.disposition == "SETTLEMENT" else "SETTLEMENT")
+
+    def _refuse_mark(self, entry_id: str) -> None:
+        self._note("refused mark", self._records.rows[entry_id])
+        with pytest.raises(FailedPrecondition):
+            self._cluster.call(
+                "ResolveTransfer", id=entry_id, disposition="TRANSFER_DISPOSITION_SETTLEMENT", **WHY
+            )
+
     # -- payouts ----------------------------------------------------------------
     # A backup follows each run and each resolution, so a recovery loses only what the statements said about them.
 
     def _pay_out(self) -> None:
         """Pay out some members. Their balances first get a last digit that no other entry has."""
-        cluster, random = self._cluster, self._random
+        cluster, random, self._bank = self._cluster, self._random, self._banks[BANK]
         for account, iban in random.sample([*zip(MEMBERS, IBANS, strict=True)], random.randint(1, 3)):
             odd_minor = (3 - self._model.balances_minor()[account]) % 10
             self._change("DEPOSIT", account, 10 * random.randrange(10, 900) + odd_minor)
@@ -423,7 +316,7 @@ class Play(History):
     def _clear_evidence(self) -> bool:
         """Accept the recalls and the diverted payouts as losses. Return whether anything else may stop a run."""
         for entry in self._cluster.call("GetPayoutEvidence", bank=BANK).entries:
-            row = self._model.records.rows[entry.id]
+            row = self._records.rows[entry.id]
             if row.entry.kind == "recall":
                 self._cluster.call("ResolveTransfer", id=entry.id, keep_payouts=True, **WHY)
             elif row.entry.kind == "diverted payout":
@@ -444,11 +337,12 @@ class Play(History):
         self._check()
 
     def _return_payout(self) -> None:
-        self._bank.return_payout(self._today)
+        self._banks[BANK].return_payout(self._today)
 
     def _resolve_payout(self) -> None:
         """Resolve a payout that the bank has not sent, or whose return has been imported."""
-        entries = (row.entry for row in self._model.records.rows.values() if row.entry.kind == "returned payout")
+        self._bank = self._banks[BANK]
+        entries = (row.entry for row in self._records.rows.values() if row.entry.kind == "returned payout")
         unpaid = [*self._rejected, *(entry.order.payouts[0] for entry in entries)]
         if unpaid := [payout for payout in unpaid if payout not in self._model.resolved]:
             payout, how = self._random.choice(unpaid), self._random.choice(("put back", "cash", "transfer"))
@@ -479,23 +373,24 @@ class Play(History):
         """Return to the backup's records. Those of earlier deposits and dismissals stay, but no longer count."""
         self._change("DEPOSIT", MEMBERS[0], 99_900)  # This is what the thief has done.
         self._cluster.go_back(moment_us := max(self._random.choices(self._moments_us, k=2)))
-        model, records = self._model, self._backed_up.records
+        model = self._model
         model.movements = checks.read_movements(self._cluster)
-        is_started = records.keep_timely(model.records, model.credited_ids(), moment_us)
-        if not all(row.is_counted for row in records.rows.values()):
-            self._note("step back that keeps a credit")
-        if is_started and not records.end:
-            records.first_day, records.opening_minor = model.records.first_day, model.records.opening_minor
-            records.first_position = model.records.first_position
-            records.end = Cut(records.first_day - DAY, records.first_position)
-        model.records = records
+        for name, records in self._backed_up.accounts.items():
+            latest, model.accounts[name] = model.accounts[name], records
+            is_started = records.keep_timely(latest, model.credited_ids(), moment_us)
+            if not all(row.is_counted for row in records.rows.values()):
+                self._note("step back that keeps a credit")
+            if is_started and not records.end:
+                records.first_day, records.opening_minor = latest.first_day, latest.opening_minor
+                records.first_position = latest.first_position
+                records.end = Cut(records.first_day - DAY, records.first_position)
         self._back_up()
 
     def _lose_log_tail(self) -> None:
         """Keep the later transactions, which the banks know. Only the gateway knew which of them were cash."""
         self._cluster.lose_log_tail()
         self._forgotten_through = self._today
-        if self._model.credited_ids() - self._shipped.records.rows.keys():
+        if self._model.credited_ids().difference(*(records.rows for records in self._shipped.accounts.values())):
             self._note("lost record of a credit")
-        self._model.records, self._model.cash = self._shipped.records, self._shipped.cash
+        self._model.accounts, self._model.cash = self._shipped.accounts, self._shipped.cash
         self._back_up()

@@ -10,7 +10,8 @@ from tests.simulation.books.model import (
     BANK,
     CURRENCY,
     DAY,
-    IBAN,
+    OTHER_BANK,
+    REAL_IBANS,
     Cut,
     Entry,
     File,
@@ -22,6 +23,7 @@ from tests.simulation.books.model import (
 )
 
 MEMBERS = tuple(f"{name}@{BANK}" for name in ("anna", "ben", "cleo"))
+OTHER_MEMBERS = tuple(f"{name}@{OTHER_BANK}" for name in ("emil", "fay"))
 
 _WEIGHTS = {
     "top-up": 14,
@@ -43,9 +45,10 @@ _RECALL_DAYS = 5
 
 
 class RealBank:
-    """``entries`` is the truth, oldest first."""
+    """The real account of the cluster's bank ``name``. ``entries`` is the truth, oldest first."""
 
-    def __init__(self, random: Random) -> None:
+    def __init__(self, random: Random, name: str = BANK) -> None:
+        self.name, self.members = name, MEMBERS if name == BANK else OTHER_MEMBERS
         self.entries: list[Entry] = []
         self._random, self._numbers = random, count(1)
         self._opening_minor = random.choice((0, 0, 123_456, -700))
@@ -56,15 +59,15 @@ class RealBank:
         kind = kind or random.choices(list(_WEIGHTS), _WEIGHTS.values())[0]
         amount_minor, reference, recalls = amount_minor or random.choice(_USUAL_AMOUNTS_MINOR), "", None
         if kind in ("top-up", "pending", "foreign"):
-            reference = random.choice(MEMBERS)
+            reference = random.choice(self.members)
         elif kind == "stranger's reference":
-            reference = f"nobody@{BANK}"
+            reference = f"nobody@{self.name}"
         elif kind in ("fee", "paid by hand", "sent back"):
             amount_minor = -amount_minor
         elif kind == "returned by hand":
             amount_minor = self._unique_amount_minor()
         elif kind == "recallable":  # Among equal credits, it would be a matter of taste which one is recalled.
-            amount_minor, reference = self._unique_amount_minor(), random.choice((*MEMBERS, ""))
+            amount_minor, reference = self._unique_amount_minor(), random.choice((*self.members, ""))
         elif kind == "recall":
             recent = {entry.key for entry in self.entries if entry.kind == "recallable"}
             recent -= {entry.recalls for entry in self.entries}
@@ -118,7 +121,7 @@ class RealBank:
     def forge(self, day: date) -> tuple[Entry, Entry]:
         """Return a credit that was never booked, and a debit that would hide it."""
         amount_minor = self._unique_amount_minor()
-        credit = Entry(Key(day, amount_minor, self._random.choice(MEMBERS)), "forged", len(self.entries))
+        credit = Entry(Key(day, amount_minor, self._random.choice(self.members)), "forged", len(self.entries))
         return credit, Entry(Key(day, -amount_minor), "forged", len(self.entries))
 
     def _unique_amount_minor(self) -> int:
@@ -147,7 +150,7 @@ class RealBank:
 
     def encode(self, files: list[File]) -> pb.BankStatement:
         """Return one upload. Its wording and its bank references differ from those of other uploads."""
-        statement = pb.BankStatement(iban=IBAN)
+        statement = pb.BankStatement(iban=REAL_IBANS[self.name])
         wording, has_references = self._random.choice(("", "SEPA ", "top up ")), self._random.random() < 0.6
         for number, file in enumerate(files):
             statement.parts.add(

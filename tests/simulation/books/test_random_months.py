@@ -18,9 +18,12 @@ RARE_EVENTS = {
     "killed import",
     "killed payout run",
     "lost record of a credit",
+    "marked settlement",
     "refusal",
+    "refused mark",
     "rejected payout resolved",
     "returned payout resolved",
+    "settlement",
     "step back that keeps a credit",
     "upload edited",
     "upload forged",
@@ -49,6 +52,10 @@ def play_until_seen(history, events, tmp_path_factory):
 
 def test_the_reconciliation_equals_the_models_and_each_transfer_is_credited_once_or_listed(tmp_path_factory):
     play_until_seen(Play, RARE_EVENTS, tmp_path_factory)
+
+
+def test_the_books_are_the_same_on_postgresql(tmp_path, postgres):
+    Play.play(1, DAYS, tmp_path, postgres)
 
 
 def test_nobody_gets_money_twice_and_everybody_gets_hers(tmp_path_factory):

@@ -7,7 +7,7 @@ The gateway keeps nothing between two pages.
 """
 
 from collections.abc import Iterator, Mapping
-from functools import partial
+from functools import cache, partial
 from heapq import merge
 from itertools import islice
 from typing import NamedTuple
@@ -118,11 +118,16 @@ async def _merge_sources(
 # -- entries --------------------------------------------------------------------
 
 
+@cache
+def _find_entry_signs(line: Line) -> Mapping[EntryFacts, int]:
+    """Return the facts of the entries that belong to a line, each with its sign there."""
+    every = map(EntryFacts, range(2 ** len(EntryFacts)))
+    return {facts: sign for facts in every if (sign := rules.classify_entry(facts).get(line))}
+
+
 async def _list_entries(books: Books, line: Line, before: Position) -> list[_Found]:
     """Return one entry more than a page holds, if there are as many."""
-    every = map(EntryFacts, range(2 ** len(EntryFacts)))
-    signs = {facts: sign for facts in every if (sign := rules.classify_entry(facts).get(line))}
-    found = list[tuple[EntryFacts, BankTransfer]]()
+    signs, found = _find_entry_signs(line), list[tuple[EntryFacts, BankTransfer]]()
 
     async def read(before: Position, state: ReadState) -> Position:
         reader, room = state.store.books, PAGE_ITEMS + 1 - len(found)
