@@ -38,7 +38,7 @@ _MEMBERS_PER_CALL = 100
 def user_leave(
     *, names: tuple[str, ...], file: Path | None, output: str, folder: ClusterFolder, **options: Any
 ) -> None:
-    """Let up to 1,000 members leave.
+    """Let up to 10,000 members leave.
 
     The command shows their balances, and asks before it withdraws them, closes the accounts and disables the
     logins. The next payout run for members pays the money. If the command is interrupted, repeat it: it counts

@@ -277,14 +277,14 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PreviewOffboarding(self, request, context):
-        """Returns the balances of up to 1,000 members, and what would prevent each of them from leaving.
+        """Returns the balances of up to 10,000 members, and what would prevent each of them from leaving.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def OffboardUsers(self, request, context):
-        """Lets up to 1,000 members leave, each as in `OffboardUser`. A member who cannot leave, for example because her
+        """Lets up to 10,000 members leave, each as in `OffboardUser`. A member who cannot leave, for example because her
         balance has changed, is listed in the response, and does not stop the others.
 
         Errors:

@@ -536,10 +536,10 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
     """
 
     PreviewOffboarding: _AdminServicePreviewOffboardingType
-    """Returns the balances of up to 1,000 members, and what would prevent each of them from leaving."""
+    """Returns the balances of up to 10,000 members, and what would prevent each of them from leaving."""
 
     OffboardUsers: _AdminServiceOffboardUsersType
-    """Lets up to 1,000 members leave, each as in `OffboardUser`. A member who cannot leave, for example because her
+    """Lets up to 10,000 members leave, each as in `OffboardUser`. A member who cannot leave, for example because her
     balance has changed, is listed in the response, and does not stop the others.
 
     Errors:
@@ -818,7 +818,7 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.admin_pb2.PreviewOffboardingRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.admin_pb2.PreviewOffboardingResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.PreviewOffboardingResponse]]:
-        """Returns the balances of up to 1,000 members, and what would prevent each of them from leaving."""
+        """Returns the balances of up to 10,000 members, and what would prevent each of them from leaving."""
 
     @abc.abstractmethod
     def OffboardUsers(
@@ -826,7 +826,7 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.admin_pb2.OffboardUsersRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.admin_pb2.OffboardUsersResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.OffboardUsersResponse]]:
-        """Lets up to 1,000 members leave, each as in `OffboardUser`. A member who cannot leave, for example because her
+        """Lets up to 10,000 members leave, each as in `OffboardUser`. A member who cannot leave, for example because her
         balance has changed, is listed in the response, and does not stop the others.
 
         Errors:

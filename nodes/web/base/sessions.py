@@ -306,7 +306,8 @@ CurrentSession = Annotated[Session, Depends(current_session)]
 async def require_csrf_token(request: Request, session: Session) -> None:
     """Raise `Problem` if the request submits a form without the session's CSRF token."""
     if request.method not in ("GET", "HEAD"):
-        presented = str((await request.form()).get("csrf_token", ""))
+        # The size of the body is limited already, and one field can contain a whole list.
+        presented = str((await request.form(max_part_size=_UPLOAD_BYTES_MAX)).get("csrf_token", ""))
         if not secrets.compare_digest(presented.encode(errors="replace"), session.csrf_token.encode()):
             raise Problem(403, "csrf", "this form belongs to another session: reload the page")
 

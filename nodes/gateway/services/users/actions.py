@@ -1,6 +1,5 @@
 """The operator's actions on a user (`nodes.gateway.services.proposals.action`)."""
 
-from collections import Counter
 from collections.abc import Iterator
 from functools import partial
 from operator import attrgetter
@@ -469,7 +468,7 @@ async def _describe_offboarding(request: pb.OffboardUserRequest, scope: Scope) -
         ("Effect", f"{_DEPARTURE} If a balance or the IBAN changes before you accept, nothing happens."),
         ("Reason", parse_reason(request.reason)),
         *warn("An earlier departure may already have withdrawn money, which stays owed." if was_begun else ""),
-        *warn(await scope.engine.query(partial(leavers.warn_of_replaced_ibans, [request]))),
+        *warn(leavers.describe_replaced(await scope.engine.query(partial(leavers.find_replaced, [request])))),
     ]
     details += warn(leavers.describe_failed(await scope.engine.query(partial(leavers.find_failed, [request]))))
     for drawer in () if use.begun else (await list_drawers(scope.engine, name)).drawers:
@@ -484,18 +483,12 @@ async def _describe_departures(request: pb.OffboardUsersRequest, scope: Scope) -
     requests = leavers.split(request)
     await leavers.check_members(requests, scope.engine, scope.access)
     total = format_money(_sum_balances(request), scope.access.currency)
-    ibans = Counter(payee[0] for own in requests if (payee := parse_destination(own, scope.access)))
     details = [
         ("Members", "The steps list every member with her balance and her IBAN."),
         ("Effect", f"{_DEPARTURE} {_LEFT_OUT}"),
         ("Reason", parse_reason(request.reason)),
     ]
-    if ibans:
-        details += warn(f"{request.actor} has entered {ibans.total():,} of the IBANs. Check where they come from.")
-    details += warn(await scope.engine.query(partial(leavers.warn_of_replaced_ibans, requests)))
-    if shared := sum(count for count in ibans.values() if count > 1):
-        details += warn(f"{shared:,} members have the same IBAN as another member.")
-    details += warn(leavers.describe_failed(await scope.engine.query(partial(leavers.find_failed, requests))))
+    details += warn(*await leavers.warn_of_list(requests, scope.engine))
     count = f"{len(requests):,} {'member' if len(requests) == 1 else 'members'}"
     return Description(f"Let {count} leave, and withdraw {total}", details)
 

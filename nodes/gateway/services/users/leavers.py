@@ -30,7 +30,7 @@ from nodes.presentation.payouts import NOTE_TEXTS, describe_hold
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from nodes.storage.copy import pages
 
-LEAVERS_MAX = 1000
+LEAVERS_MAX = 10_000
 _Row = pb.PreviewOffboardingResponse.Row
 
 
@@ -88,6 +88,23 @@ async def read_premises(request: pb.OffboardUsersRequest, engine: PaymentEngine,
     return premises
 
 
+async def warn_of_list(requests: Sequence[pb.OffboardUserRequest], engine: PaymentEngine) -> list[str]:
+    """Return the approver's warnings about a list whose members have been checked. Some may be empty."""
+    replaced, failed = list[str](), list[str]()
+    for page in pages(requests, PAGE):
+        replaced += await engine.query(partial(find_replaced, page))
+        failed += await engine.query(partial(find_failed, page))
+    ibans, warnings = Counter(fold_iban(own.iban) for own in requests if own.iban), []
+    if ibans:
+        warnings.append(
+            f"{requests[0].actor} has entered {ibans.total():,} of the IBANs. Check where they come from."
+        )
+    warnings.append(describe_replaced(replaced))
+    if shared := sum(count for count in ibans.values() if count > 1):
+        warnings.append(f"{shared:,} members have the same IBAN as another member.")
+    return [*warnings, describe_failed(failed)]
+
+
 async def find_failed(requests: Sequence[pb.OffboardUserRequest], state: GatewayState) -> list[str]:
     """Return the members whose money would go to an IBAN to which their last transfer has failed."""
     reader, names, payouts = state.store.tables.payouts, _names_of(requests), defaultdict[str, list[Payout]](list)
@@ -106,12 +123,15 @@ def describe_failed(names: Sequence[str]) -> str:
     return f"{NOTE_TEXTS[Note.FAILED_BEFORE]}: {shorten(names)}" if names else ""
 
 
-async def warn_of_replaced_ibans(requests: Sequence[pb.OffboardUserRequest], state: GatewayState) -> str:
-    """Return a warning, without personal data, if any request replaces a stored IBAN, or else an empty string."""
-    ibans, names = {fold_user(request.name): fold_iban(request.iban) for request in requests if request.iban}, []
-    for page in pages([*ibans], PAGE):
-        stored = await state.store.tables.payouts.load_destinations(page)
-        names += [name for name, own in stored.items() if not had_iban(own, ibans[name])]
+async def find_replaced(requests: Sequence[pb.OffboardUserRequest], state: GatewayState) -> list[str]:
+    """Return the members whose requests replace a stored IBAN."""
+    ibans = {fold_user(request.name): fold_iban(request.iban) for request in requests if request.iban}
+    stored = await state.store.tables.payouts.load_destinations(ibans)
+    return [name for name, own in stored.items() if not had_iban(own, ibans[name])]
+
+
+def describe_replaced(names: Sequence[str]) -> str:
+    """Return the approver's warning for the result of `find_replaced`, or an empty string."""
     if not names:
         return ""
     return f"This replaces the IBAN of {shorten(sorted(names))}. Confirm that with them, not with the proposer."

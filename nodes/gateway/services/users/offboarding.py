@@ -165,8 +165,10 @@ class Offboarder:
         a balance or an IBAN is malformed.
         """
         caller, departures = current_caller(), [_Departure(request, is_listed=is_list) for request in requests]
-        for request in requests:
-            parse_destination(request, self._access)
+        for listed in pages(departures, PAGE):
+            for departure in listed:
+                parse_destination(departure.request, self._access)
+            await asyncio.sleep(0)  # Checking thousands of IBANs at once would hold up the payments.
         for listed in pages(departures, PAGE):
             page = await self._engine.query(partial(_reload, [*listed]))
             page = await _together(lambda it: tasks.check_balances(it.request, self._engine), page)

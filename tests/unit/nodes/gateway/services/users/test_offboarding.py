@@ -412,6 +412,15 @@ async def test_the_next_run_pays_a_leaver_without_another_withdrawal(desk):
     assert not await desk.gateway.users(only_owed=True)
 
 
+async def test_a_list_may_have_ten_thousand_members_and_no_more(desk):
+    leavers = [{"name": f"m{number}"} for number in range(10_001)]
+    assert len((await desk.call(desk.dave, "PreviewOffboarding", leavers=leavers[1:])).rows) == 10_000
+    with pytest.raises(InvalidArgument):
+        await desk.call(desk.dave, "PreviewOffboarding", leavers=leavers)
+    with pytest.raises(InvalidArgument):
+        await desk.call(desk.dave, "OffboardUsers", leavers=leavers, **WHY)
+
+
 async def test_a_list_of_more_members_than_may_read_at_once_leaves(desk, bank):
     names = [f"m{number}" for number in range(PAGE + 1)]
     for name in names:
