@@ -70,12 +70,14 @@ async def _describe(request: SignReconciliationRequest, scope: Scope) -> Descrip
     report = Report(figures, name_window(cut.window, cut.time_zone))
     details = [("Last day", figures.last_date)]
     for part in report.parts:
-        amounts_minor = {line.label: line.amount_minor for line in part.lines if line.amount_minor}
-        amounts_minor[part.total_label] = part.total_minor
-        details += [(label, format_money(minor, figures.currency)) for label, minor in amounts_minor.items()]
-    details.append((report.surplus_label, format_money(figures.surplus_minor, figures.currency)))
+        for line in part.lines:
+            if line.amount_minor:
+                amount = format_money(line.amount_minor, figures.currency)
+                details.append((part.section.capitalize(), f"{line.label}: {amount}"))
+        details.append((part.total_label, format_money(part.total_minor, figures.currency)))
+    details.append(("Result", f"{report.surplus_label}: {format_money(figures.surplus_minor, figures.currency)}"))
     if request.allow_unresolved:
-        details.append(("Unresolved transfers and gaps", "They do not prevent this signature."))
+        details.append(("Exception", "Unresolved transfers and gaps do not prevent this signature."))
     details.append(("Effect", "These figures never change again. This cannot be undone."))
     details += warn(report.verdict if report.is_shortfall else "")
     details += warn(*(obstacle.text for obstacle in list_obstacles(figures)))
