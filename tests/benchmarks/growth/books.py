@@ -3,7 +3,7 @@
 import asyncio
 import json
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from datetime import date, datetime, timedelta
 from decimal import Decimal
@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo
 
 from interbank.money import format_money
 from nodes.core.closed_loop.bank_transfers import BankTransfer
-from nodes.core.closed_loop.real_account import RealAccount
+from nodes.core.closed_loop.real_account import RealAccount, add_days
 from nodes.core.closed_loop.top_up import reference_of
 from nodes.core.process_names import GATEWAY
 from nodes.core.settlement import Window
@@ -21,10 +21,10 @@ from nodes.storage.gateway_tables import BANK_TRANSFER
 from orchestrator.lab.bench.campus import BANK, MEMBERS
 from orchestrator.lab.bench.statements import IBAN, LAG_DAYS
 from orchestrator.supervisor.lifecycle import postgres
-from tests.benchmarks.growth.closed_loop import time_pages
+from tests.benchmarks.growth.closed_loop import load_s, time_pages
 from tests.benchmarks.growth.figures import Figure, Settings
 from tests.benchmarks.growth.memory import run_command
-from tests.benchmarks.growth.shop import OPERATOR, REAL_ACCOUNT, History, Shop, require
+from tests.benchmarks.growth.shop import OPERATOR, REAL_ACCOUNT, TIMEOUT_S, History, Shop, require
 from tests.support import camt
 
 _PAGE_TARGET_MS = 2000
@@ -33,40 +33,65 @@ _TRANSFERS_PER_DAY = 440
 _TRANSFER_AMOUNT = "20.00"
 
 
-def _read_records(shop: Shop) -> tuple[RealAccount, list[BankTransfer], Window]:
-    """Return the real account of a stopped cluster, its entries, and the last closed window."""
+def _read_records(shop: Shop) -> tuple[RealAccount, list[BankTransfer], Sequence[Window]]:
+    """Return the real account of a stopped cluster, its entries, and the closed windows."""
 
-    async def read() -> tuple[RealAccount, list[BankTransfer], Window]:
+    async def read() -> tuple[RealAccount, list[BankTransfer], Sequence[Window]]:
         async with await database_at(shop.config.database(GATEWAY)).open_gateway() as store:
             entries = [row async for change in store.tables.snapshot([BANK_TRANSFER]) for row in change.rows]
             [account] = await store.tables.real_accounts.read_rows()
-            return account, entries, (await store.windows())[-1]
+            return account, entries, await store.windows()
 
     with postgres.running(shop.config):
         return asyncio.run(read())
 
 
 def measure_reconciliation(history: History, settings: Settings) -> Iterator[Figure]:
-    """Load the page for now and for the last closed month, each directly after a start."""
+    """Load the page for now, for a closed month, and for that month once signed, each directly after a start.
+
+    A baseline loads the page of the same month, which it cannot sign.
+    """
     with history.copy() as shop:
-        account, entries, window = _read_records(shop)
-        closed_on = str(datetime.fromtimestamp(window.closed_at_us / 1e6, ZoneInfo(shop.config.time_zone)).date())
-        later_minor = sum(entry.signed_minor for entry in entries if entry.booking_date >= closed_on)
-        for title, query, balance_minor in (
-            ("The reconciliation for now", "", account.balance_minor),
-            (
-                "The reconciliation of a closed month",
-                f"?window={window.number}",
-                account.balance_minor - later_minor,
-            ),
-        ):
+        account, entries, windows = _read_records(shop)
+        zone = ZoneInfo(shop.config.time_zone)
+        closes = {it.number: str(datetime.fromtimestamp(it.closed_at_us / 1e6, zone).date()) for it in windows}
+        first_missing = add_days(account.imported_through, 1)
+        number = max((number for number, day in closes.items() if day <= first_missing), default=0)
+        require(number, "the statements cover no closed month")
+        later_minor = sum(entry.signed_minor for entry in entries if entry.booking_date >= closes[number])
+        month = f"/reconciliation?window={number}"
+
+        def measure(title: str, path: str, balance_minor: int) -> Figure:
             shop.serve()
             with shop.browser(OPERATOR) as browser:
-                page = title, f"/reconciliation{query}", format_money(balance_minor, "EUR")
-                [figure] = time_pages(history, settings, browser, [page])
+                [figure] = time_pages(
+                    history, settings, browser, [(title, path, format_money(balance_minor, "EUR"))]
+                )
             note = f"{figure.note} The account has {len(entries):,} entries."
-            yield figure._replace(note=note, at_most=_PAGE_TARGET_MS)
-            shop.down()
+            return figure._replace(note=note, at_most=_PAGE_TARGET_MS)
+
+        yield measure("The reconciliation for now", "/reconciliation", account.balance_minor)
+        shop.down()
+        yield measure("The reconciliation of a closed month", month, account.balance_minor - later_minor)
+        shop.run(
+            "books", str(number), "--sign", "--allow-unresolved", "--yes", "--by", OPERATOR, timeout_s=TIMEOUT_S
+        )
+        shop.down()
+        yield measure("The reconciliation of a signed month", month, account.balance_minor - later_minor)
+        for baseline in settings.baselines[-1:]:
+            with baseline.serving() as other:
+                ours_s, theirs_s = _time_in_turns([shop, other], month, settings.rounds)
+            title = "The reconciliation of a signed month, relative to the baseline's closed month"
+            note = f"{1000 * ours_s:,.0f} against {1000 * theirs_s:,.0f} ms, as medians."
+            yield Figure(title, history.payments, ours_s / theirs_s, note, at_most=1)
+
+
+def _time_in_turns(shops: Sequence[Shop], path: str, rounds: int) -> list[float]:
+    """Return each cluster's median time for a page. They take turns, so that the machine's speed affects all."""
+    with ExitStack() as stack:
+        browsers = [stack.enter_context(shop.browser(OPERATOR)) for shop in shops]
+        loads_s = [[load_s(browser, path, "Total held") for browser in browsers] for _ in range(rounds)]
+    return [median(times_s) for times_s in zip(*loads_s, strict=True)]
 
 
 def measure_import(history: History, settings: Settings) -> Iterator[Figure]:

@@ -114,7 +114,7 @@ def _total(amounts_minor: Counter[date], first: date, end: date = date.max) -> s
     return f"<strong>{_euros(sum(minor for day, minor in amounts_minor.items() if first <= day < end))}</strong>"
 
 
-def _load_s(browser: httpx.Client, path: str, expected: str) -> float:
+def load_s(browser: httpx.Client, path: str, expected: str) -> float:
     """Return the seconds until a page or a stream has shown ``expected``. A page that times out is reloaded."""
     started_s, status = time.monotonic(), 503
     while status == 503 and time.monotonic() - started_s < _COUNTING_TIMEOUT_S:
@@ -133,7 +133,7 @@ def time_pages(
 ) -> Iterator[Figure]:
     """Load each page, given as a title, a path and an expected text. The first load finds nothing cached."""
     for title, path, expected in pages:
-        first_ms, *later_ms = (1000 * _load_s(browser, path, expected) for _ in range(1 + settings.rounds))
+        first_ms, *later_ms = (1000 * load_s(browser, path, expected) for _ in range(1 + settings.rounds))
         note = f"The first load took {first_ms:,.0f} ms, and later ones at most {max(later_ms):,.0f} ms."
         yield Figure(f"{title} (ms)", history.payments, max(first_ms, *later_ms), note, at_most=_PAGE_TARGET_MS)
 
@@ -252,7 +252,7 @@ def measure_report(history: History, _: Settings) -> Iterator[Figure]:
             ("page", f"/settlement/{window}", _euros(books.balance_minor(MERCHANT, month))),
             ("payouts page", f"/payouts/new?window={window}", _NO_RESULTS),
         ):
-            duration_s = _load_s(browser, path, expected)
+            duration_s = load_s(browser, path, expected)
             yield Figure(duration_title(f"The month's {title}"), history.payments, duration_s)
         cost = run_command(shop, "settlement", "export", str(window), str(file))
         require_balances(file.read_bytes())
