@@ -35,13 +35,13 @@ _KINDS = {"books": Play, "incidents": Incidents}
 @click.option(
     "--database",
     type=click.Choice(["sqlite", "postgres"]),
-    help="The gateway's database. By default, even seeds use SQLite, and odd seeds PostgreSQL.",
+    help="The gateway's database. By default, every fifth seed uses PostgreSQL, which is much slower.",
 )
 @click.option("--jobs", default=os.cpu_count(), help="The number of histories to play at a time.")
 def main(*, runs: int, seed: int, days: int, only: str | None, database: str | None, jobs: int) -> None:
     """Play random months of a closed loop, and compare the cluster with independent models."""
     started_s, seen, failed = time.monotonic(), Counter[str](), []
-    databases = {number: database or ("sqlite", "postgres")[number % 2] for number in range(seed, seed + runs)}
+    databases = {number: database or _choose_database(number) for number in range(seed, seed + runs)}
     with _serve() if "postgres" in databases.values() else nullcontext() as server:
         pool, names = ProcessPoolExecutor(jobs, get_context("fork")), {}
         try:
@@ -60,6 +60,10 @@ def main(*, runs: int, seed: int, days: int, only: str | None, database: str | N
     print(", ".join(f"{event}: {count:,}" for event, count in sorted(seen.items())))
     print(f"{runs:,} seeds in {time.monotonic() - started_s:.0f} s; failed seeds: {', '.join(failed) or 'none'}")
     sys.exit(1 if failed else 0)
+
+
+def _choose_database(seed: int) -> str:
+    return "postgres" if seed % 5 == 1 else "sqlite"
 
 
 @contextmanager

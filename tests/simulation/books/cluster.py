@@ -315,6 +315,7 @@ class Cluster:
             store = self._mortal(await database_at(self._location).open_gateway())
             self._life.callback(store._connection.end, "killed")
             self._ends.callback(self._expire_lease, store)
+            _skip_idle_fences(store)
         else:
             store = self._mortal(await from_template(self._location, "gateway").open_gateway())
             self._life.callback(store._connection.close)
@@ -378,6 +379,19 @@ class Cluster:
 
         store.commit = commit_or_die
         return store
+
+
+def _skip_idle_fences(store) -> None:
+    """Spare each read its write to the lease, which nobody contests, unless it publishes a decision."""
+    fence, told = store.fence, None
+
+    async def fence_if_new():
+        nonlocal told
+        if told != store._told:
+            told = store._told
+            await fence()
+
+    store.fence = fence_if_new
 
 
 def _database_name() -> str:

@@ -124,6 +124,8 @@ class Play(Uploads):
             self._open(account, 0, {"name": account.partition("@")[0], "is_cashier": True})
             self._change("DEPOSIT", account, float_minor)
         self._transfer(next(iter(FLOATS_MINOR)), OTHER_MEMBERS[0])  # Until then, nothing can be a settlement.
+        if self._random.random() < 0.5:  # Even a short history then has a debt to settle.
+            self._close_by_hand()
         self._back_up()
 
     def _open(self, account: str, opening_minor: int, merchant: dict | None = None) -> None:

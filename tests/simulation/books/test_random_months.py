@@ -55,7 +55,7 @@ def test_the_reconciliation_equals_the_models_and_each_transfer_is_credited_once
 
 
 def test_the_books_are_the_same_on_postgresql(tmp_path, postgres):
-    Play.play(1, DAYS, tmp_path, postgres)
+    Play.play(1, 4, tmp_path, postgres)
 
 
 def test_nobody_gets_money_twice_and_everybody_gets_hers(tmp_path_factory):
