@@ -63,6 +63,7 @@ SENTENCES = {field: sentence for fields, sentence in _GROUPS.items() for field i
 SUBJECTS = {
     "contact": "The contact",
     "display_name": "The name",
+    "disposition": "Your choice",
     "holder": "The account holder",
     "iban": "The IBAN",
     "new_password": "The new password",

@@ -451,10 +451,20 @@ async def login_form(request: Request, console: CurrentConsole) -> Response:
     return await login_page(request, console, request.query_params.get("next", ""))
 
 
-async def login_page(
-    request: Request, console: Console, target: str, status: int = 200, error: str = "", *, user: str = ""
+async def login_page(  # noqa: PLR0913
+    request: Request,
+    console: Console,
+    target: str,
+    status: int = 200,
+    error: str = "",
+    *,
+    user: str = "",
+    field: object = None,
 ) -> Response:
-    """Respond with the login form. After a successful login, the browser goes to ``target``."""
+    """Respond with the login form. After a successful login, the browser goes to ``target``.
+
+    ``field`` is the field to which ``error`` refers, if it refers to only one.
+    """
     offered, providers = {}, []
     with suppress(ClientError):  # nobody can log in then
         providers = await list_providers(request, console)
@@ -468,7 +478,7 @@ async def login_page(
         "removed": request.query_params.get("removed"),
     }
     is_idle = cookies.has_timed_out(request, console.server.tls, "/")
-    return page(request, "login.html.j2", status, error=error, user=user, is_idle=is_idle, **context)
+    return page(request, "login.html.j2", status, error=error, user=user, field=field, is_idle=is_idle, **context)
 
 
 @router.post("/logout")

@@ -37,7 +37,9 @@ async def log_in(request: Request, console: CurrentConsole, user: _Field = "", p
     login = LoginRequest(user=name, password=password, payment_link=link.secret if link else "")
     try:
         if "@" in name:
-            raise FormError(_("Log in with your user name, not your email address. It was in your invitation"))
+            raise FormError(
+                _("Log in with your user name, not your email address. It was in your invitation"), "user"
+            )
         return await start_session(request, console, login, redirect(allowed_target(target)))
     except ClientError as error:
         return await show_failure(
@@ -55,8 +57,16 @@ async def show_failure(
     problem = localize(error)
     is_explained = isinstance(error, Rejected | Unauthenticated) or error.retry_after_s
     message = problem.detail if is_explained else _("you cannot be logged in at the moment; try again shortly")
+    field = problem.members.get("field")
     if APPROVAL_PAGE.fullmatch(target):
         return await approval.show_login(
-            request, console, parse_link(target), problem.status, message, user=user, opens_wallet=opens_wallet
+            request,
+            console,
+            parse_link(target),
+            problem.status,
+            message,
+            user=user,
+            field=field,
+            opens_wallet=opens_wallet,
         )
-    return await login_page(request, console, target, problem.status, message, user=user)
+    return await login_page(request, console, target, problem.status, message, user=user, field=field)

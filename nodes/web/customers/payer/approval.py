@@ -294,13 +294,15 @@ async def show_login(  # noqa: PLR0913
     error: str = "",
     *,
     user: str = "",
+    field: object = None,
     opens_wallet: bool = False,
 ) -> Response:
     """Show the payment with the ways to log in, one of which may also pay.
 
     This page is for a visitor who is not logged in as a customer, or who must log in again to grant a mandate.
-    ``code`` is the HTTP status of a failed login, and ``error`` explains the failure. ``opens_wallet`` means
-    that the visitor has come from no other site, so the login opens the wallet too if the payment allows that.
+    ``code`` is the HTTP status of a failed login, and ``error`` explains the failure, which may be in one ``field``.
+    ``opens_wallet`` means that the visitor has come from no other site, so the login opens the wallet too if the
+    payment allows that.
     """
     try:
         seen = await read_checkout(request, console, link)
@@ -309,7 +311,7 @@ async def show_login(  # noqa: PLR0913
     if (providers := console.providers.get(None)) is None:
         providers = [name for name in await list_providers(request, console) if name != STAFF]
         console.providers[None] = providers
-    form: dict[str, Any] = {"user": user, "error": error, "providers": providers}
+    form: dict[str, Any] = {"user": user, "error": error, "field": field, "providers": providers}
     form["opens_wallet"] = opens_wallet and seen is not None and may_open_wallet(seen)
     form["has_passkeys"] = bool(passkey_host(str(request.base_url)))
     if seen is None:  # A recovery may have lost a link that was paid. Only its payer can be shown that.

@@ -111,7 +111,7 @@ async def show_several(
     try:
         chosen, warnings = await _choose(console, session, choice), [CHECK_LISTED_CREDITS]
     except FormError as error:
-        return page(request, "top_ups_choice.html.j2", 400, choice=choice, error=error, **WORDS)
+        return page(request, "top_ups_choice.html.j2", 400, choice=choice, error=error, kinds=KINDS)
     if choice.verb == "dismiss":
         warnings = warn_of_dismissals((transfer.state, transfer.entry.is_credit) for transfer in chosen.transfers)
     context = {"choice": choice, "chosen": chosen, "warnings": warnings}
