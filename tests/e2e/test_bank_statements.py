@@ -513,6 +513,53 @@ def test_operators_with_passkeys_use_every_form_of_the_payouts(campus, operators
     assert [run["state"] for run in list_runs()] == ["sealed"] * 2
 
 
+def test_a_leaver_is_paid_what_a_recall_leaves_and_the_banks_charge_is_booked(campus, operators):
+    def upload(make_entry):
+        (path := campus.folder / "leaver.xml").write_bytes((bank := RealBank(campus)).file(make_entry(bank)))
+        campus.run("account", "deposit-statement", path, "--yes", expect=None)
+
+    (olga, omar), reference = operators, reference_of("lea@UNI")
+    campus.run("user", "add", "lea", "--account=UNI", "--invite")
+    wait_until(lambda: "lea" in balances(campus), "her account to be opened")
+    upload(lambda bank: bank.top_up("lea", "200", 1))
+    upload(lambda bank: bank.top_up("lea", "50", 1))
+    (listed := campus.folder / "lea.csv").write_text("lea,DE75512108001245126199,Lea Roe\n")
+    campus.run("user", "leave", "--list", listed, "--reason=graduated", "--yes")
+    upload(lambda bank: bank.transfer(reference, "-200", 1, camt.tag("RtrInf/Rsn/Cd", "FOCR")))
+    [recall] = json.loads(campus.run("payout", "check", "-o", "json", expect=3))["banks"]["UNI"]["entries"]
+    olga.goto(f"/top-ups/{recall['id']}")
+    expect(olga.locator(".unsettled")).to_contain_text("€250.00")
+    look_at(olga, "recall-of-a-leaver")
+    confirm(olga, "recalled")
+    accept(olga, omar)
+    look_at(omar, "recall-proposal")
+
+    day = str(date.today() + timedelta(3))
+    olga.goto("/payouts/new")
+    olga.get_by_label("Execution date").fill(day)
+    look_at(olga, "run-preview")
+    button(olga, "Propose the run").click()
+    accept(olga, omar)
+    run = json.loads(campus.run("payout", "ls", "-o", "json"))["runs"][0]
+    assert run["totals"] == {"open": {"count": 1, "amount_minor": 5000}}
+    olga.goto(f"/payouts/{run['id']}")
+    expect(olga.locator("#upload-by")).to_contain_text(day)
+    look_at(olga, "run-with-a-date")
+    with olga.expect_download() as file:
+        button(olga, "Download the bank file").click()
+    assert f"<Dt>{day}</Dt>" in file.value.path().read_text()
+
+    upload(lambda bank: camt.booking(bank.day(1), "-50.30", run["message_id"]))
+    olga.goto("/payouts/evidence")
+    olga.get_by_label("The bank has paid the whole run").check()
+    olga.get_by_label("Accept as a loss").fill("0.30")
+    look_at(olga, "debit-with-a-charge")
+    confirm(olga, "the bank's charge")
+    accept(olga, omar)
+    assert [*json.loads(campus.run("payout", "show", run["id"], "-o", "json"))["run"]["totals"]] == ["sent"]
+    campus.run("payout", "check")
+
+
 @pytest.mark.ci
 def test_staff_import_a_file_of_members_as_one_proposal(campus, operators):
     def upload(*rows):

@@ -44,7 +44,7 @@ from nodes.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDeni
 from nodes.storage.gateway_tables import save_payouts
 
 _LATEST_PAYOUTS = 12
-_HIDDEN_STATES = PayoutState.PLANNED, PayoutState.LEFT_OUT, PayoutState.REPLACED
+_HIDDEN_STATES = PayoutState.PLANNED, PayoutState.LEFT_OUT, PayoutState.REPLACED, PayoutState.TAKEN_BACK
 
 
 class Destinations:
