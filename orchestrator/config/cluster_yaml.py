@@ -28,11 +28,15 @@ from orchestrator.config.schema import (
 from orchestrator.config.strict_yaml import YamlDocument
 from orchestrator.config.topology import ClusterConfig
 
+CONFIG_BYTES_MAX = 1_000_000
+
 
 def load_config(path: Path) -> ClusterConfig:
     """Read and validate cluster.yaml, and make the path in ``users`` absolute. Raises `ConfigError`."""
     path = path.absolute()
     try:
+        if path.stat().st_size > CONFIG_BYTES_MAX:
+            raise ConfigError(f"{path}: is larger than {CONFIG_BYTES_MAX // 10**6} MB, which is the limit")
         text = decode_file(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error

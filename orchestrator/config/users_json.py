@@ -34,6 +34,11 @@ from nodes.security.passwords import validate_password_hash
 
 _Value = TypeVar("_Value")
 
+USERS_MAX = 200_000
+USERS_BYTES_MAX = 100_000_000
+"""A user with a password's hash and an account needs about 300 bytes."""
+
+_IMPORT_ADVICE = "add further users with `cluster user import`"
 _VALUE_SHOWN_MAX = 64
 """The longest value that an error may quote. A password hash in the wrong field is longer, so it stays hidden."""
 _KEY_SHOWN_MAX = 30
@@ -55,6 +60,8 @@ _MESSAGES = {
 def read_users_file(path: Path) -> str:
     """Return the text of a users file. Raises `ConfigError` if the file cannot be read or decoded."""
     try:
+        if path.stat().st_size > USERS_BYTES_MAX:
+            raise ConfigError(f"{path}: is larger than {USERS_BYTES_MAX // 10**6} MB; {_IMPORT_ADVICE}")
         return decode_file(path.read_bytes())
     except FileNotFoundError as error:
         raise ConfigError(
@@ -82,6 +89,9 @@ def parse_users(
     Raises `ConfigError` with every mistake in the text. ``file`` is the name that the messages show.
     """
     rows = _parse_rows(text, file)
+    if len(rows) > USERS_MAX:
+        message = f"has {len(rows):,} users, and the limit is {USERS_MAX:,}; {_IMPORT_ADVICE}"
+        raise ConfigError.from_issues(file, [ConfigIssue("users", message)])
     issues: list[ConfigIssue] = []
     first_index: dict[str, int] = {}
     iban_owners: dict[str, str] = {}
