@@ -849,6 +849,12 @@ def begin_upload(cluster, client, context, length):
     return connection, int(connection.recv(4096).split()[1])
 
 
+def test_a_file_beyond_the_limit_is_refused_before_it_is_sent(cluster, alice):
+    connection, status = begin_upload(cluster, alice, tls_context(cluster), 128 * 2**20 + 1)
+    connection.close()
+    assert status == 413
+
+
 def test_neither_a_copy_of_a_certificate_nor_a_second_client_gives_more_places_for_files(
     cluster, connect, tmp_path
 ):

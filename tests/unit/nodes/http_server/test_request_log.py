@@ -74,3 +74,10 @@ async def test_an_order_for_a_fault_is_refused_on_every_path_even_if_it_is_empty
         for header in "Test-Fault: response-lost", "TEST-FAULT:":
             status, [line] = await send(target, header)
             assert (status, line["code"]) == (400, "sandbox_only")
+
+
+async def test_a_content_length_beyond_the_limit_is_refused_before_the_body_is_sent(serve):
+    reader, writer = await asyncio.open_connection("127.0.0.1", await serve())
+    writer.write(b"POST /echo HTTP/1.1\r\nHost: localhost\r\nContent-Length: 17000\r\n\r\n")
+    assert (await reader.readline()).split()[1] == b"413"
+    writer.close()
