@@ -28,6 +28,8 @@ class Deadlines:
     """The deadline for a call that may wait in the login queue. Reverse proxies commonly give up after 60 s."""
     slow_call_s: float = 60.0
     """The deadline for a call that reads many records or makes many transactions."""
+    bulk_call_s: float = 600.0
+    """The deadline for previewing or importing a bank statement, which can have tens of thousands of entries."""
     positions_s: float = 3.0
     """The deadline for the snapshot from which the console shows the banks' positions.
 

@@ -44,6 +44,8 @@ class _StatementRefusalCodeEnumTypeWrapper(google.protobuf.internal.enum_type_wr
     """The balances fit, but the statement's number or the date of its previous closing balance shows that an earlier
     statement has not been imported.
     """
+    STATEMENT_REFUSAL_CODE_AWAITS_APPROVAL: _StatementRefusalCode.ValueType  # 8
+    """An earlier statement is waiting for a second operator, and this one can only follow it."""
 
 class StatementRefusalCode(_StatementRefusalCode, metaclass=_StatementRefusalCodeEnumTypeWrapper):
     """Why a statement cannot be imported."""
@@ -65,6 +67,8 @@ STATEMENT_REFUSAL_CODE_SKIPS_DAYS: StatementRefusalCode.ValueType  # 7
 """The balances fit, but the statement's number or the date of its previous closing balance shows that an earlier
 statement has not been imported.
 """
+STATEMENT_REFUSAL_CODE_AWAITS_APPROVAL: StatementRefusalCode.ValueType  # 8
+"""An earlier statement is waiting for a second operator, and this one can only follow it."""
 Global___StatementRefusalCode: typing_extensions.TypeAlias = StatementRefusalCode
 
 class _TransferDisposition:
@@ -255,7 +259,7 @@ class BankStatement(google.protobuf.message.Message):
     """The date of the closing balance, written `YYYY-MM-DD`."""
     @property
     def entries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankStatementEntry]:
-        """The entries, in the order of `parts`. An entry that combines several transfers appears once for each."""
+        """Up to 50,000 entries, in the order of `parts`. An entry that combines several transfers appears once for each."""
 
     @property
     def parts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___StatementPart]:
@@ -372,6 +376,7 @@ class StatementRefusal(google.protobuf.message.Message):
     MESSAGE_FIELD_NUMBER: builtins.int
     DIFFERENCE_MINOR_FIELD_NUMBER: builtins.int
     IS_CORRECTABLE_FIELD_NUMBER: builtins.int
+    PROPOSAL_ID_FIELD_NUMBER: builtins.int
     code: Global___StatementRefusalCode.ValueType
     """The kind of refusal."""
     message: builtins.str
@@ -380,6 +385,8 @@ class StatementRefusal(google.protobuf.message.Message):
     """The amount that a correction would add to the recorded balance, in minor units. It may be zero or negative."""
     is_correctable: builtins.bool
     """True if a `StatementCorrection` with this difference gets the statement imported."""
+    proposal_id: builtins.str
+    """For `STATEMENT_REFUSAL_CODE_AWAITS_APPROVAL`, the ID of the proposal that is waiting."""
     def __init__(
         self,
         *,
@@ -387,8 +394,9 @@ class StatementRefusal(google.protobuf.message.Message):
         message: builtins.str = ...,
         difference_minor: builtins.int = ...,
         is_correctable: builtins.bool = ...,
+        proposal_id: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["code", b"code", "difference_minor", b"difference_minor", "is_correctable", b"is_correctable", "message", b"message"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["code", b"code", "difference_minor", b"difference_minor", "is_correctable", b"is_correctable", "message", b"message", "proposal_id", b"proposal_id"]) -> None: ...
 
 Global___StatementRefusal: typing_extensions.TypeAlias = StatementRefusal
 

@@ -23,6 +23,7 @@ class RefusalCode(IntEnum):
     DATE_AHEAD = 5
     WRONG_CORRECTION = 6
     SKIPS_DAYS = 7
+    AWAITS_APPROVAL = 8
 
 
 class Refusal(NamedTuple):

@@ -61,8 +61,8 @@ from nodes.web.base.targets import allowed_target
 
 _CONFIRM_INTERVAL_S = 2.0
 _UPLOAD_BYTES_MAX = 24 * 1024 * 1024
-"""More than the largest bank statement, whose own limit has a clearer error."""
-MultiPartParser.spool_max_size = _UPLOAD_BYTES_MAX  # A confined console has no directory for temporary files.
+"""An earlier dependency of a route can allow another size in ``request.state.upload_bytes_max``."""
+MultiPartParser.spool_max_size = 0  # Never spool, because a confined console has no directory for temporary files.
 _CONFIRM_TIMEOUT_S = 1.0
 _BEFORE_REQUIRED_PASSKEY = "/security", "/activity", "/logout", cookies.APPROVAL_PATH
 
@@ -242,7 +242,7 @@ async def current_session(request: Request, console: CurrentConsole) -> Session:
     if session.role != "customer" and not request.url.path.startswith(cookies.APPROVAL_PATH):
         current_locale.set(ENGLISH)  # The staff's screens are not translated, but share parts with the customers'.
     if session.role == "operator":  # Only an operator uploads files.
-        request.state.body_bytes_max = _UPLOAD_BYTES_MAX
+        request.state.body_bytes_max = getattr(request.state, "upload_bytes_max", _UPLOAD_BYTES_MAX)
     await require_csrf_token(request, session)
     if session.must_add_passkey and not request.url.path.startswith(_BEFORE_REQUIRED_PASSKEY):
         # The gateway refuses such a session too, but `Session.authorize` must do so without the gateway.

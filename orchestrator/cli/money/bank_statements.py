@@ -89,7 +89,7 @@ def deposit_statement(
     earlier_cash_minor = _parse(earlier_cash, read_amount, config.currency, "--earlier-cash")
     query = _read_query(files, correct, reason, config.currency)
     with connect_gateway(config) as gateway:
-        preview = confirm(lambda: gateway.call(query, deadlines.slow_call_s))
+        preview = confirm(lambda: gateway.call(query, deadlines.bulk_call_s))
         before = after = group_transfers(preview.transfers)
         for transfer in preview.missing:
             click.echo(
@@ -105,7 +105,7 @@ def deposit_statement(
             request.actor = actor
             if earlier_cash_minor is not None:
                 request.earlier_cash_minor = earlier_cash_minor
-            after = _import(gateway, request, query, len(before.due))
+            after = _import(gateway, request, len(before.due))
     _report(before, after, preview.missing, output, config.currency)
     needs_staff = after.unmatched or after.to_dismiss or preview.lacks_unexplained_entry
     sys.exit(DECLINED if needs_staff and not dry_run else OK)
@@ -183,22 +183,26 @@ def _report(
     print_result(output, "\n".join(lines), **{name: list(map(_to_json, rows)) for name, rows in groups.items()})
 
 
-def _import(
-    gateway: "AdminClient", request: "ImportStatementRequest", query: "PreviewStatementRequest", count: int
-) -> "Transfers":
-    """Import a statement, and show meanwhile how many of the ``count`` transfers that were due are done."""
+def _import(gateway: "AdminClient", request: "ImportStatementRequest", count: int) -> "Transfers":
+    """Import a statement, and show meanwhile about how many of the ``count`` transfers that were due are done."""
     from interbank import ClientError
     from interbank.deadlines import deadlines
+    from interbank.v1.operator_pb2 import GetStatusRequest
     from nodes.bank_statements.transfers import group_transfers
     from orchestrator.admin.registry.users import confirm
 
+    # Members' payments count too. Only another preview would be exact, and it costs as much as the import.
+    def count_commits() -> int:
+        return gateway.call(GetStatusRequest()).gateway.committed
+
     with Progress(total=count) as progress, ThreadPoolExecutor(1) as thread:
         progress.update("importing the statement")
-        call = thread.submit(confirm, lambda: gateway.call(request, deadlines.slow_call_s))
+        before = confirm(count_commits)
+        call = thread.submit(confirm, lambda: gateway.call(request, deadlines.bulk_call_s))
         while wait([call], _PROGRESS_INTERVAL_S).not_done:
             with suppress(ClientError):  # The import reports the error if it lasts.
-                done = count - len(group_transfers(gateway.call(query, deadlines.slow_call_s).transfers).due)
-                progress.update(f"{done:,} of {count:,} transfers are done", done)
+                done = min(max(count_commits() - before, 0), count)
+                progress.update(f"about {done:,} of {count:,} transfers are done", done)
     return group_transfers(call.result().transfers)
 
 

@@ -78,7 +78,12 @@ class Desk:
             FundingService(gateway.engine, gateway.submitter, "INR"),
             ApiKeyService(gateway.engine, gateway.access),
             SettlementService(gateway.engine, gateway.audit, gateway.submitter),
-            BankStatementService(gateway.engine, gateway.audit, Funder(gateway.engine, gateway.submitter, "INR")),
+            BankStatementService(
+                gateway.engine,
+                gateway.audit,
+                Funder(gateway.engine, gateway.submitter, "INR"),
+                list_proposed=lambda: self.proposals.list_proposed(),  # noqa: PLW0108 - made below
+            ),
             ReconciliationService(gateway.engine, gateway.audit, "INR"),
             OperatorService(gateway.engine, gateway.audit),
             PayoutService(gateway.engine, gateway.audit, gateway.access, gateway.submitter),

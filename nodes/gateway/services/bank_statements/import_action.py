@@ -4,6 +4,7 @@ The request names each account to credit. Other imports and staff can therefore 
 credits, and the proposal is then described again.
 """
 
+import asyncio
 from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
@@ -19,6 +20,7 @@ from nodes.bank_statements.transfers import (
     describe_skipped,
     fingerprint,
 )
+from nodes.common.scheduling.pacing import paced
 from nodes.core.closed_loop.bank_transfers import State
 from nodes.core.closed_loop.batches import describe_largest, limit
 from nodes.core.closed_loop.batches import shorten as list_some
@@ -58,24 +60,24 @@ class _Groups(NamedTuple):
 
 
 async def _describe_new(request: pb.ImportStatementRequest, scope: Scope) -> Description:
-    found, due = await match_import(scope.engine, request, is_stored=False)
-    for index, (item, entry) in enumerate(zip(found.items, request.statement.entries, strict=True)):
+    found, due = await match_import(scope.engine, request, await scope.list_proposed(), is_stored=False)
+    async for index, (item, entry) in paced(enumerate(zip(found.items, request.statement.entries, strict=True))):
         # Another import could make such a transfer creditable, after the approver has read that it is not.
         is_shown = not entry.account or (item.state is State.MATCHED and entry.account == item.account)
         check_field(f"statement.entries[{index}].account", is_shown, "must be empty: preview the statement again")
-    return _describe(request, found, await _group(scope.engine, found, due))
+    return await asyncio.to_thread(_describe, request, found, await _group(scope.engine, found, due))
 
 
 async def _describe_rest(request: pb.ImportStatementRequest, engine: PaymentEngine) -> Description:
-    found, due = await match_import(engine, request, is_stored=True)
-    return _describe(request, found, await _group(engine, found, due))
+    found, due = await match_import(engine, request, {}, is_stored=True)
+    return await asyncio.to_thread(_describe, request, found, await _group(engine, found, due))
 
 
 async def _group(engine: PaymentEngine, found: Assessment, due: list[Item]) -> _Groups:
     declines = await predict_declines(engine, found.statement.bank, due)
     due_ids = {item.transfer.id for item in due if item.transfer}
     groups = _Groups([], due, [], [], await read_items(engine, found.plan.missing[:MISSING_MAX]))
-    for item in found.items:
+    async for item in paced(found.items):
         if item.entry.currency == found.statement.currency and item.state not in (State.PENDING, State.REPEATED):
             groups.booked.append(item)
         if (transfer := item.transfer) is None:
@@ -203,7 +205,7 @@ async def _list_steps(request: pb.ImportStatementRequest, engine: PaymentEngine,
         return []
     steps = [
         _step_of(item, entry.account, found.statement.currency)
-        for item, entry in zip(found.items, request.statement.entries, strict=True)
+        async for item, entry in paced(zip(found.items, request.statement.entries, strict=True))
     ]
     return await add_names(engine, steps)
 

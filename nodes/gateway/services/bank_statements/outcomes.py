@@ -12,12 +12,14 @@ from datetime import date, datetime, tzinfo
 from functools import partial
 from typing import NamedTuple
 
+from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from interbank.money import AMOUNT_MAX
 from interbank.names import format_transaction_id
 from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1.payment_pb2 import DeclineReason
+from nodes.common.scheduling.pacing import paced
 from nodes.core.closed_loop.bank_transfers import (
     DEBIT_STATES,
     BankTransfer,
@@ -61,6 +63,7 @@ from nodes.gateway.services.bank_statements.codec import (
     parse_statement,
 )
 from nodes.gateway.services.bank_statements.payouts import Marks, find_diverted, find_marks, name_sums
+from nodes.gateway.services.bank_statements.waiting import find_waiting
 from nodes.gateway.services.bulk_funding.attempts import load_outcomes
 from nodes.gateway.services.bulk_funding.preview import read_bank
 from nodes.rpc.errors import FailedPrecondition, Unavailable
@@ -190,11 +193,13 @@ async def assess(
     outcomes = await read_outcomes(engine, stated)
     # A recovery may have kept the deposit of one of several equal entries, and lost the records of all.
     new = [transfer for transfer in stated if transfer.id not in stored]
-    new = doubt_equals(new, [transfer for transfer in new if transfer.row_id in outcomes])
+    new = doubt_equals(new, [transfer async for transfer in paced(new) if transfer.row_id in outcomes])
     transfers = stored | {transfer.id: transfer for transfer in (*plan.regrouped, *stated, *new)}
     transfers |= await name_sums(engine, transfers, plan.payouts_of_sums)
     uploaded = (transfers[key] for key in entries | plan.payouts_of_sums)
-    undeposited = [it for it in uploaded if state_of(it, outcomes.get(it.row_id)) is not State.CREDITED]
+    undeposited = [
+        it async for it in paced(uploaded) if state_of(it, outcomes.get(it.row_id)) is not State.CREDITED
+    ]
     marks = await find_marks(engine, statement.bank, undeposited, entries, split_ids)
     transfers |= {transfer.id: transfer for transfer in marks.transfers}
     is_corrected = any(not correction.is_filled for correction in (*recorded.corrections, *plan.corrections))
@@ -202,7 +207,7 @@ async def assess(
     transfers |= paired
 
     items = []
-    for entry, found in zip(statement.entries, plan.transfers, strict=True):
+    async for entry, found in paced(zip(statement.entries, plan.transfers, strict=True)):
         if isinstance(found, State):
             items.append(Item(entry, None, found))
         else:
@@ -300,7 +305,7 @@ async def _pair_reversals(
     for transfer in transfers.values():
         if not transfer.is_open:
             by_amount[transfer.amount_minor].append(transfer)
-    for reversal_id, credit_id in pairs.items():
+    async for reversal_id, credit_id in paced(pairs.items()):
         reversal = replace(transfers[reversal_id], is_reversed=True, credit_id=credit_id)
         reversal_date = "" if transfers[credit_id].is_dismissed else reversal.booking_date
         credit = replace(transfers[credit_id], is_reversed=True, reversal_date=reversal_date)
@@ -330,7 +335,7 @@ async def _restore_zeros(engine: PaymentEngine, statement: Statement) -> Stateme
         named = [reference for reference in guesses.get(entry.text, ()) if reference in accounts]
         return replace(entry, reference=named[0]) if len(named) == 1 else entry
 
-    parts = [replace(part, entries=[*map(restore, part.entries)]) for part in statement.parts]
+    parts = [replace(part, entries=[restore(it) async for it in paced(part.entries)]) for part in statement.parts]
     return replace(statement, parts=parts)
 
 
@@ -341,7 +346,7 @@ async def match(
     assessment = await assess(engine, message, order, is_stored=is_stored)
     waiting = {
         index: item.transfer
-        for index, item in enumerate(assessment.items)
+        async for index, item in paced(enumerate(assessment.items))
         if item.transfer
         and item.state not in (State.CREDITED, State.DISMISSED)
         and (item.transfer.is_credit or item.transfer.is_reversal)
@@ -350,7 +355,7 @@ async def match(
     references = {transfer.reference for transfer in waiting.values() if transfer.reference}
     accounts = await _find_accounts(engine, assessment.statement.bank, references)
     forgotten_through = await engine.query(_read_forgotten_through)
-    for index, transfer in waiting.items():
+    async for index, transfer in paced(waiting.items()):
         item = assessment.items[index]
         # Release 3.2 did not mark the transfers that it had listed for lack of an account.
         is_listed = transfer.is_listed or bool(item.stored and transfer.is_credit and not item.stored.account)
@@ -370,16 +375,22 @@ async def _read_forgotten_through(state: GatewayState) -> str:
 
 
 async def match_import(
-    engine: PaymentEngine, request: pb.ImportStatementRequest, *, is_stored: bool
+    engine: PaymentEngine, request: pb.ImportStatementRequest, proposed: Mapping[str, Message], *, is_stored: bool
 ) -> tuple[Assessment, list[Item]]:
-    """Like `match`, but raise its refusal, check the request's accounts, and also return the items to credit."""
+    """Like `match`, but raise its refusal, check the request's accounts, and also return the items to credit.
+
+    ``proposed`` is as for `find_waiting`.
+    """
     check_actor(request.actor)
     check_field("earlier_cash_minor", 0 <= request.earlier_cash_minor <= AMOUNT_MAX, f"must be 0 to {AMOUNT_MAX}")
     order = parse_correction(request, request.actor)
     assessment, due = await match(engine, request.statement, order, is_stored=is_stored), []
-    if refusal := assessment.plan.refusal:
+    waiting = find_waiting(request.statement, assessment.before, assessment.plan, proposed)
+    if refusal := waiting or assessment.plan.refusal:
         raise FailedPrecondition(refusal.message)
-    for index, (item, entry) in enumerate(zip(assessment.items, request.statement.entries, strict=True)):
+    async for index, (item, entry) in paced(
+        enumerate(zip(assessment.items, request.statement.entries, strict=True))
+    ):
         is_early = item.state is State.POSSIBLE_DUPLICATE and item.transfer and not item.transfer.is_counted
         if entry.account and is_early and not assessment.statement.lacks_balances:
             raise FailedPrecondition(
@@ -403,12 +414,12 @@ async def predict_declines(engine: PaymentEngine, bank: str, items: Sequence[Ite
         return {}
     try:
         funds, room_minor = await read_bank(
-            engine, bank, [item.account.partition("@")[0] for item in due.values()]
+            engine, bank, [*{item.account.partition("@")[0] async for item in paced(due.values())}]
         )
     except Unavailable:
         return {}
     declines = {}
-    for transfer_id, item in due.items():
+    async for transfer_id, item in paced(due.items()):
         if item.account in funds and not funds[item.account].is_active:
             declines[transfer_id] = Reason.PAYEE_CANNOT_RECEIVE
         elif room_minor is not None and item.entry.amount_minor > room_minor:

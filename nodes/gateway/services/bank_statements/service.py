@@ -13,12 +13,14 @@ import re
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
+from operator import attrgetter
 
 from msgspec.structs import replace
 
 from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1 import bank_statement_pb2_grpc
 from interbank.v1.payment_pb2 import DeclineReason
+from nodes.common.scheduling.pacing import paced
 from nodes.core.closed_loop import top_up
 from nodes.core.closed_loop.bank_transfers import BankTransfer, State, is_worth_repeating
 from nodes.core.closed_loop.batches import Row
@@ -58,15 +60,17 @@ from nodes.gateway.services.bank_statements.resolutions import (
     refuse_unexplained,
     reopen_reversals,
 )
+from nodes.gateway.services.bank_statements.waiting import find_waiting
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payments.submitter import actor_of
-from nodes.gateway.services.proposals.action import current_approval, runs
+from nodes.gateway.services.proposals.action import ListProposed, current_approval, list_nothing, runs
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import RETRY_AFTER_S, RpcError, Unavailable
 from nodes.storage.copy import pages
 from nodes.storage.gateway_tables import save_bank_transfers
 
 _NO_MARKS = Marks()
+_OUTCOMES_PAGE = 500
 _PAGE_SIZE = 100
 _PAGE_SIZE_MAX = 1000
 _PAGE_TOKEN = re.compile(f"([0-9-]{{10}})_({ID_PATTERN})")
@@ -84,12 +88,14 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
         audit: PaymentAuditLog,
         funder: Funder,
         on_change: Callable[[], None] = lambda: None,
+        list_proposed: ListProposed = list_nothing,
     ) -> None:
         self._engine = engine
         self._audit = audit
         self._funder = funder
         self._lock = asyncio.Lock()
         self._on_change = on_change
+        self._list_proposed = list_proposed
 
     async def PreviewStatement(
         self, request: pb.PreviewStatementRequest, context: Context
@@ -99,22 +105,27 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
         bank, plan = found.statement.bank, found.plan
         transfers = await encode_items(self._engine, found.items, bank)
         declines = await predict_declines(self._engine, bank, found.items)
-        for transfer in transfers:
+        async for transfer in paced(transfers):
             if transfer.id in declines:
                 transfer.reason = DeclineReason.ValueType(declines[transfer.id])
         missing, iban = await read_items(self._engine, plan.missing[:MISSING_MAX]), found.statement.iban
         corrections = await self._engine.read(lambda state: state.store.tables.real_accounts.corrections(iban))
-        return pb.PreviewStatementResponse(
-            transfers=transfers,
+        refusal = find_waiting(request.statement, found.before, plan, await self._list_proposed())
+        if plan.refusal and not refusal:
+            refusal = pb.StatementRefusal(**plan.refusal._asdict())
+        response = pb.PreviewStatementResponse(
             missing=await encode_items(self._engine, missing),
             lacks_unexplained_entry=any(_is_unexplained(item, corrections) for item in missing),
-            refusal=pb.StatementRefusal(**plan.refusal._asdict()) if plan.refusal else None,
+            refusal=refusal,
             skipped_days=[
                 pb.StatementGap(first_date=it.first_date, last_date=it.last_date) for it in plan.skipped
             ],
             has_news=found.has_news,
             starts_account=bool(plan.account and not found.before),
         )
+        async for transfer in paced(transfers):
+            response.transfers.append(transfer)
+        return response
 
     @runs(IMPORT_STATEMENT)
     async def ImportStatement(
@@ -123,7 +134,9 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
         """Record a statement's entries, and credit those whose accounts the request names."""
         request.actor = actor_of(current_caller(), request.actor)
         async with self._exclusively():
-            found, due = await match_import(self._engine, request, is_stored=current_approval.get() is not None)
+            is_accepted = current_approval.get() is not None
+            proposed = {} if is_accepted else await self._list_proposed()
+            found, due = await match_import(self._engine, request, proposed, is_stored=is_accepted)
             iban, account = found.statement.iban, found.plan.account
             about: dict[str, object] = {"entries": len(found.items), "deposits": len(due)}
             if found.plan.faults:
@@ -141,7 +154,7 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             items = await self._record(found.items, found.others, accounts, found.plan.corrections, found.marks)
             try:
                 await self._deposit(
-                    [(item.transfer, item.account) for item in due if item.transfer],
+                    [(item.transfer, item.account) async for item in paced(due) if item.transfer],
                     request.actor,
                     (item.transfer.row_id for item in found.items if item.transfer),
                 )
@@ -152,7 +165,10 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             async for page in page_open_items(self._engine):  # An interrupted call may never be repeated.
                 await self._record([item for item in page if item.state is State.CREDITED])
             await match_recorded_entries(self._engine)
-        return pb.ImportStatementResponse(transfers=await encode_items(self._engine, items, found.statement.bank))
+        response = pb.ImportStatementResponse()
+        async for transfer in paced(await encode_items(self._engine, items, found.statement.bank)):
+            response.transfers.append(transfer)
+        return response
 
     async def ListUnmatchedTransfers(
         self, request: pb.ListUnmatchedTransfersRequest, context: Context
@@ -270,7 +286,7 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
         """Credit each transfer to its account. Raises `Unavailable` if a repeat may credit more of them."""
         rows = [
             Row(account, transfer.amount_minor, top_up.MEMO.format(transfer.booking_date), transfer.row_id)
-            for transfer, account in deposits
+            async for transfer, account in paced(deposits)
         ]
         decisions = await self._funder.order(Kind.DEPOSIT, rows, actor, others) if rows else []
         if left := sum(map(is_worth_repeating, decisions)):
@@ -285,14 +301,20 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
             await self._record(await read_items(self._engine, page))
 
     async def _record_outcomes(self, items: Sequence[Item]) -> list[Item]:
-        """Like `_record`, after loading what has become of the transfers' deposits."""
-        outcomes = await read_outcomes(self._engine, [item.transfer for item in items if item.transfer])
-        return await self._record(
-            [
-                item.updated(item.transfer, outcomes.get(item.transfer.row_id)) if item.transfer else item
-                for item in items
-            ]
-        )
+        """Like `_record`, after loading what has become of the transfers' deposits.
+
+        Each record only repeats what its deposit says, so a commit for each page suffices.
+        """
+        recorded = []
+        for page in pages(items, _OUTCOMES_PAGE):
+            outcomes = await read_outcomes(self._engine, [item.transfer for item in page if item.transfer])
+            recorded += await self._record(
+                [
+                    item.updated(item.transfer, outcomes.get(item.transfer.row_id)) if item.transfer else item
+                    for item in page
+                ]
+            )
+        return recorded
 
     async def _record(
         self,
@@ -305,11 +327,15 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
         """Store the new or changed transfers and the other records in one commit, and return the updated items."""
         clock = self._engine.clock
         erasable_date = last_erasable_date(clock.now_us()) if clock.is_trusted else ""
-        records = [_record_of(item, erasable_date) for item in items]
+        records = [_record_of(item, erasable_date) async for item in paced(items)]
         changed = [record for item, record in zip(items, records, strict=True) if record and record != item.stored]
+        changed.sort(key=attrgetter("id"))  # The IDs are random, and the database writes sorted keys much faster.
         if (changes := save_bank_transfers([*changed, *others], accounts, corrections)).rows or marks.payouts:
             await self._engine.query(partial(marks.commit, changes))
-        return [item._replace(transfer=record, stored=record) for item, record in zip(items, records, strict=True)]
+        return [
+            item._replace(transfer=record, stored=record)
+            async for item, record in paced(zip(items, records, strict=True))
+        ]
 
 
 def _record_of(item: Item, erasable_date: str) -> BankTransfer | None:

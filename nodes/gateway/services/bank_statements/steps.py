@@ -10,7 +10,7 @@ from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.bank_statements.outcomes import Item
 
 _TEXT_MAX = 140
-"""What a SEPA transfer can carry. It keeps the steps of the largest proposal within one response."""
+"""What a SEPA transfer can carry."""
 
 
 def start_step(item: Item, action: str, account: str, currency: str) -> ProposalStep:

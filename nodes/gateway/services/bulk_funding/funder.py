@@ -15,6 +15,7 @@ from itertools import chain
 from msgspec.structs import replace
 
 from interbank.money import format_money
+from nodes.common.scheduling.pacing import paced
 from nodes.core.closed_loop.batches import Batch, Row, account_of, is_final_decline
 from nodes.core.closed_loop.payouts import Payout
 from nodes.core.coordinator import Decided, IdempotencyConflict, RecordConflict
@@ -64,8 +65,8 @@ class Funder:
         other rows are completed, and then its `RpcError` is raised, such as `Unavailable` if its bank is down.
         """
         assert all(row.row_id for row in rows)
-        orders = {row.row_id: parse_row(kind, row, self._currency, actor) for row in reversed(rows)}
-        series = {row.row_id: Series.of_row_id(row.row_id) for row in rows}
+        orders = {row.row_id: parse_row(kind, row, self._currency, actor) async for row in paced(reversed(rows))}
+        series = {row.row_id: Series.of_row_id(row.row_id) async for row in paced(rows)}
         by_hand = await find_made_by_hand(self._engine, kind, map(Series.of_row_id, chain(series, others)))
         decided = await self._commit_once(series, orders, by_hand)
         return [decided[row.row_id] for row in rows]

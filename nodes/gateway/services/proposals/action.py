@@ -4,7 +4,7 @@ Each subject keeps its rows in its module ``actions``, and marks the method that
 """
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -55,12 +55,22 @@ class Description(NamedTuple):
     """Any further fields of the proposal, such as ``transaction_id``."""
 
 
+ListProposed = Callable[[], Awaitable[Mapping[str, Message]]]
+"""Returns the request of each proposal that has not ended, by the proposal's ID."""
+
+
+async def list_nothing() -> Mapping[str, Message]:
+    """Stand in for `ListProposed` where there are no proposals."""
+    return {}
+
+
 class Scope(NamedTuple):
     """The parts of the gateway that an action's functions may use, and the call that has brought the request."""
 
     engine: PaymentEngine
     access: Access
     call: Call
+    list_proposed: ListProposed = list_nothing
 
 
 class Approval(NamedTuple):

@@ -123,11 +123,17 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
             raise InvalidArgument(explanation)
         verdict = Verdict.RUN
         if is_operators_session(call.authenticated_caller):
-            request, scope = _attribute(call), Scope(self._engine, self._access, call)
+            request, scope = _attribute(call), Scope(self._engine, self._access, call, self.list_proposed)
             verdict = await decide(row.action, request, scope)
             if verdict is Verdict.PROPOSE:
                 raise AwaitingApproval(await self._propose(row.action, request, scope))
         return await self._execute(row.action, call, proceed, is_repeat=verdict is Verdict.REPEAT)
+
+    async def list_proposed(self) -> dict[str, Message]:
+        """Return the request of each proposal that has not ended, by the proposal's ID. Do not change them."""
+        return {
+            held.proposal.id: held.request for held in await self._store.query(self._list) if not held.has_ended
+        }
 
     async def _execute(
         self, action: Action[Any], call: Call, proceed: Proceed, *, is_repeat: bool = False

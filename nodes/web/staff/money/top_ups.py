@@ -10,7 +10,7 @@ from collections.abc import Collection
 from hashlib import sha256
 from typing import NamedTuple
 
-from fastapi import APIRouter, Request, Response
+from fastapi import APIRouter, Depends, Request, Response
 from google.protobuf.message import Message
 from starlette.datastructures import FormData, UploadFile
 
@@ -21,7 +21,7 @@ from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1 import funding_pb2
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, TransactionKind
 from nodes.bank_statements import transfers as bank_transfers
-from nodes.bank_statements.archives import File
+from nodes.bank_statements.archives import UPLOAD_BYTES_MAX, File
 from nodes.bank_statements.upload import read_upload
 from nodes.core.closed_loop.bank_transfers import Disposition, State
 from nodes.core.models import Kind
@@ -57,6 +57,9 @@ WORDS = {
     "Disposition": Disposition,
 }
 
+_FORM_BYTES_MAX = 500_000
+"""For the fields of the form and the headers of its files."""
+
 router = APIRouter(prefix="/top-ups")
 
 
@@ -70,8 +73,12 @@ async def show_top_ups(
     return page(request, "top_ups.html.j2", 200, listed=listed, kinds=KINDS, **WORDS)
 
 
+def _allow_statements(request: Request) -> None:
+    request.state.upload_bytes_max = UPLOAD_BYTES_MAX + _FORM_BYTES_MAX
+
+
 # These two routes declare no fields, because FastAPI would read the body before `current_session` allows its size.
-@router.post("/statement", dependencies=[requires_role_for(pb.ImportStatementRequest)])
+@router.post("/statement", dependencies=[Depends(_allow_statements), requires_role_for(pb.ImportStatementRequest)])
 async def upload_statement(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Preview bank statements, or import them if the operator has confirmed that preview."""
     with errors_in_form(request, "top_ups_answer.html.j2"):
@@ -104,19 +111,22 @@ def digest_of(order: Message) -> str:
 
 
 async def _import_statement(request: Request, console: Console, session: Session) -> Response:
-    form, timeout_s, currency = await request.form(), deadlines.slow_call_s, console.config.currency
+    """Each step that visits every entry runs in a thread, so that the console keeps serving its other users."""
+    form, timeout_s, currency = await request.form(), deadlines.bulk_call_s, console.config.currency
+    files = [(it.filename or "the file", it.file) for it in form.getlist("file") if isinstance(it, UploadFile)]
     try:
-        statement = await asyncio.to_thread(read_upload, await _read_files(form))
+        statement = await asyncio.to_thread(read_upload, files)
     except ValueError as error:
         raise InvalidArgument(f"nothing was imported: {error}") from None
-    fingerprint, correction = bank_transfers.fingerprint(statement), None
+    fingerprint, correction = await asyncio.to_thread(bank_transfers.fingerprint, statement), None
     # The fields of a correction are still in the form when the operator chooses other files.
     if form.get("corrected") == fingerprint and (reason := str(form.get("reason", "")).strip()):
         difference_minor = _read_difference(str(form.get("difference", "")), currency)
         correction = pb.StatementCorrection(difference_minor=difference_minor, reason=reason)
     query = pb.PreviewStatementRequest(statement=statement, correction=correction)
     preview = await session.call(console, query, timeout_s)
-    order, transfers = bank_transfers.request_import(statement, preview.transfers, correction), preview.transfers
+    transfers = preview.transfers
+    order = await asyncio.to_thread(bank_transfers.request_import, statement, transfers, correction)
     digest, refusal = digest_of(order), preview.refusal if preview.HasField("refusal") else None
     if is_done := form.get("previewed") == digest and not refusal:
         if preview.starts_account and (cash := str(form.get("earlier_cash", "")).strip()):
@@ -127,10 +137,13 @@ async def _import_statement(request: Request, console: Console, session: Session
         is_done = True  # The page repeats a confirmation whose answer was lost, and that import has left nothing.
     context: dict[str, object] = {"statement": statement, "preview": preview}
     context |= {"closing": bank_transfers.closing_part(statement), "earlier_cash": form.get("earlier_cash", "")}
-    context |= {"groups": bank_transfers.group_transfers(transfers), "fingerprint": fingerprint}
+    context |= {
+        "groups": await asyncio.to_thread(bank_transfers.group_transfers, transfers),
+        "fingerprint": fingerprint,
+    }
     context |= {"refusal": refusal, "correction": correction, "wants_correction": "corrects" in form}
     context |= {"is_done": is_done, "digest": digest, "is_outdated": "previewed" in form and not is_done}
-    return page(request, "top_ups_statement.html.j2", 200, **context, **WORDS)
+    return await asyncio.to_thread(page, request, "top_ups_statement.html.j2", 200, **context, **WORDS)
 
 
 async def _run_batch(request: Request, console: Console, session: Session) -> Response:

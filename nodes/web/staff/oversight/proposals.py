@@ -107,7 +107,7 @@ async def show_proposal(
     """Show the details and the result of a proposal, or whatever is still known if the proposal was dropped."""
     proposal, wanted = None, pb.GetProposalRequest(id=proposal_id)
     with suppress(NotFound):
-        found = await session.call(console, wanted, deadlines.slow_call_s)
+        found = await session.call(console, wanted, deadlines.bulk_call_s)
         proposal = found.proposal
     _, waiting = await _list(console, session)
     transaction, payment = proposal.transaction_id if proposal else transaction, None
@@ -138,7 +138,7 @@ async def accept(
     transaction: _Transaction = "",
 ) -> Response:
     """Accept a waiting proposal, or finish an interrupted one. It is safe to repeat."""
-    order, timeout_s = pb.AcceptProposalRequest(id=proposal_id), deadlines.attempt_s
+    order, timeout_s = pb.AcceptProposalRequest(id=proposal_id), deadlines.bulk_call_s
     call = session.call(console, order, timeout_s)
     return await _show_result(request, call, _link(proposal_id, transaction))
 
