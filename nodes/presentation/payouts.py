@@ -85,6 +85,11 @@ def count_open(run: pb.PayoutRun) -> int:
     return sum(total.count for total in run.totals if total.state == pb.PAYOUT_STATE_OPEN)
 
 
+def has_doubts(run: pb.PayoutRun) -> bool:
+    """Return whether one of a run's payouts is in doubt."""
+    return any(total.state == pb.PAYOUT_STATE_IN_DOUBT for total in run.totals)
+
+
 def count_planned(run: pb.PayoutRun) -> int:
     """Return the number of a run's payouts whose money is still to be withdrawn."""
     return sum(total.count for total in run.totals if total.state == pb.PAYOUT_STATE_PLANNED)

@@ -55,6 +55,7 @@ def festival(tmp_path):
     run(*INIT, f"--iban={camt.IBAN}", "--account-holder=Festival e.V.")
     path = tmp_path / "cluster.yaml"
     text = path.read_text().replace("require_staff_passkeys: true", "require_staff_passkeys: false")
+    text = text.replace("  FEST:\n", "  FEST:\n    payouts_per_run: 5000\n")  # for more GUESTS in one file
     path.write_text(with_payment_timeout(text, PAYMENT_TIMEOUT_S) + "profile: test\n")
     try:
         run("up")

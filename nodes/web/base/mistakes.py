@@ -28,6 +28,7 @@ _FORM_FIELDS = {
     "sale_search": "q",
     "scopes": "scope",
     "search": "q",
+    "take_back_minor": "take_back",
     "types": "event_type",
 }
 """The form's name for a field of the API, where the two differ in every form."""
@@ -64,11 +65,15 @@ SUBJECTS = {
     "contact": "The contact",
     "display_name": "The name",
     "disposition": "Your choice",
+    "execution_date": "The execution date",
     "holder": "The account holder",
     "iban": "The IBAN",
+    "keep_payouts": "Keeping the payouts",
     "new_password": "The new password",
     "reason": "The reason",
     "reference": "The reference",
+    "take_back": "The amount to take back",
+    "take_back_account": "The leaver's account",
     "url": "The URL",
     "withdrawals": "The accounts",
 }

@@ -108,7 +108,7 @@ async def _describe_take_backs(request: Request, choices: Sequence[Choice], engi
     texts = [
         f"{format_money(amount_minor, currency)} from {account}" for account, amount_minor in sums.most_common()
     ]
-    return [("Taken back from what leavers are owed", shorten(texts))]
+    return [("Taken back", f"{shorten(texts)}, out of what is owed since leaving")]
 
 
 async def _describe_several(request: pb.ResolveTransfersRequest, engine: PaymentEngine) -> Description:

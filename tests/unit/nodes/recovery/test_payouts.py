@@ -374,3 +374,12 @@ def test_a_claim_that_a_second_run_has_paid_is_not_owed_again_when_the_first_run
         seal(nodes, "first"), seal(nodes, "second", **DOWNLOADED)
     go_back(site)
     assert (owed(site), states(site, paid)) == ([], [PayoutState.IN_DOUBT])
+
+
+def test_a_lost_end_of_the_history_leaves_only_the_rest_of_a_recalled_claim_in_doubt(site):
+    with site.running() as nodes:
+        records = recall(nodes, withdraw(nodes, run_id=""))
+    with forgotten(site) as nodes:
+        nodes.pay()
+    assert states(site, *records) == [PayoutState.REPLACED, PayoutState.TAKEN_BACK, PayoutState.IN_DOUBT]
+    assert (load(site, records[2]).amount_minor, load(site, records[2]).shortfall_minor) == (20, 0)

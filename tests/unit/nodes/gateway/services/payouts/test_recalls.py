@@ -1,11 +1,13 @@
 """A recalled top-up is taken back from what a leaver is owed, so that no run pays it out."""
 
 import pytest
+from msgspec.structs import replace
 
 from interbank.v1 import payout_pb2 as pb
 from nodes.core.closed_loop.reconciliation import Line
 from nodes.core.models import Kind
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument
+from nodes.storage.gateway_tables import save_payouts
 from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.funding import OPENING_MINOR
 from tests.support.gateway.treasury import CANCELLED, DONE, IBANS, WHY, reason_of
@@ -115,6 +117,18 @@ async def test_a_claim_in_a_sealed_run_is_put_back_first(treasury, top_ups):
     await treasury.start(await plan(treasury))
     assert (await amounts(treasury, "OPEN"), await treasury.payout_debts()) == ([50], [50])
     assert (await treasury.books()).sections().surplus_minor == before.sections().surplus_minor
+
+
+async def test_a_claim_that_a_recovery_has_put_in_doubt_is_resolved_first(treasury, top_ups):
+    await leave(treasury)
+    [claim] = await treasury.engine.query(lambda state: state.store.tables.payouts.of_users(["alice"]))
+    await treasury.commit(save_payouts([replace(claim, is_in_doubt=True)]))
+    await treasury.lose_records()
+    [entry_id] = await recall(treasury, top_ups[0])
+    assert await reason_of(dismiss(treasury, entry_id)) == UNDECIDED
+    await treasury.resolve("BANK_DID_NOT_PAY", claim)
+    await dismiss(treasury, entry_id)
+    assert (await amounts(treasury, "OWED"), await treasury.payout_debts()) == ([50], [50])
 
 
 async def test_what_staff_have_withdrawn_before_she_left_is_not_taken_again(treasury, top_ups):
