@@ -33,12 +33,10 @@ A closed window counts all cash under CASH_IN_OFFICE. The records know only when
 be after its cash was paid into the real account, so they cannot tell where the cash was at the close.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from datetime import date, timedelta
 from enum import IntEnum, IntFlag, auto
 from typing import NamedTuple
-
-from nodes.core.closed_loop.bank_debts import Marked
 
 PAYOUT_OPEN_US_MAX = 7 * 86_400_000_000
 """A payout that has been open for longer is overdue."""
@@ -135,18 +133,6 @@ def classify_entry(facts: EntryFacts) -> Signs:
         sign = 1 if EntryFacts.CREDIT in facts else -1
         return {Line.REAL_ACCOUNT: sign, Line.OTHER_BANKS: sign} if EntryFacts.BOOKED in facts else {}
     return _classify_other_entry(facts)
-
-
-def sum_marked(sums: Iterable[tuple[EntryFacts, int]]) -> Marked:
-    """Return the transfers of settlements among the sums of a bank's entries, on any account that it has had."""
-    debits_minor = credits_minor = 0
-    for facts, sum_minor in sums:
-        if EntryFacts.SETTLEMENT in facts and facts & (EntryFacts.BOOKED | EntryFacts.FORMER):
-            if EntryFacts.CREDIT in facts:
-                credits_minor += sum_minor
-            else:
-                debits_minor += sum_minor
-    return Marked(debits_minor, credits_minor)
 
 
 def _classify_other_entry(facts: EntryFacts) -> Signs:

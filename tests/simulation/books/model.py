@@ -12,7 +12,7 @@ from datetime import date, timedelta
 from typing import NamedTuple
 from zoneinfo import ZoneInfo
 
-from tests.simulation.books.debts import Debts, Payment, Settlement
+from tests.simulation.books.debts import Close, Debts, Payment, Settlement
 
 BANKS = BANK, OTHER_BANK, CASH_BANK = "UNION", "COLLEGE", "COOP"
 """Only the first bank makes payouts, and the last has no real account."""
@@ -238,8 +238,8 @@ class Model:
     movements: list[Movement] = field(default_factory=list)
     """The committed transactions, other than the ``settlements``."""
     settlements: list[Settlement] = field(default_factory=list)
-    window_ends: dict[int, int] = field(default_factory=dict)
-    """The last sequence number of each closed window, unless a recovery has lost that window."""
+    closes: dict[int, Close] = field(default_factory=dict)
+    """The closed windows by number, apart from those that a recovery has lost."""
     cash: set[str] = field(default_factory=set)
     """The IDs of the deposits and withdrawals that staff have marked as cash."""
     credits: dict[str, tuple[str, Key]] = field(default_factory=dict)
@@ -275,9 +275,9 @@ class Model:
             lines["CORRECTIONS"] += corrections_minor
             lines["STARTING_SURPLUS"] += records.opening_minor - records.earlier_cash_minor
             lines["CASH_IN_OFFICE"] -= records.earlier_cash_minor
-        transfers_minor = self._add_entries(lines, bank, booked, (last_day, last_sequence, window))
+        transfers = self._add_entries(lines, bank, booked, (last_day, last_sequence, window))
         debts = self._find_debts(bank, movements, last_sequence)
-        lines["BANK_DEBTS"] = debts.owed_minor(transfers_minor, first_day, last_day)
+        lines["BANK_DEBTS"] = debts.owed_minor(transfers, first_day, last_day)
         lines["OTHER_BANKS"] -= lines["BANK_DEBTS"]
         if window:  # Nobody knows where the cash was at the close.
             lines["CASH_IN_OFFICE"] += lines.pop("CASH_IN_DRAWERS", 0)
@@ -285,8 +285,8 @@ class Model:
 
     def _add_entries(
         self, lines: Counter[str], bank: str, booked: dict[str, Row], cut: tuple[date, int, int]
-    ) -> list[int]:
-        """Add the entries of the real account, and return the amounts of those that count as settlements."""
+    ) -> list[tuple[date, int]]:
+        """Add the entries of the real account, and return the day and the amount of each settlement."""
         records, (last_day, last_sequence, window) = self.accounts.get(bank, Records()), cut
         first_day = records.first_day_by(last_day)
         credited = self.credited_ids(last_sequence)
@@ -299,7 +299,7 @@ class Model:
         entries = [row.entry for row in (booked | earlier).values()]
         sent = self._add_payouts(lines, entries, window) if bank == BANK else set()
         booked = booked | {key: row for key, row in earlier.items() if sent.intersection(row.entry.order.payouts)}
-        transfers_minor = []
+        transfers = []
         for entry_id, row in booked.items():
             amount_minor = row.entry.key.amount_minor
             lines["REAL_ACCOUNT"] += amount_minor * row.is_counted
@@ -310,7 +310,7 @@ class Model:
                 lines["OTHER_DEBITS"] -= payouts_minor - abs(amount_minor)
             elif row.disposition == "SETTLEMENT" and recall_days.get(row.entry.key, date.max) > last_day:
                 lines["OTHER_BANKS"] += amount_minor
-                transfers_minor.append(amount_minor)
+                transfers.append((row.entry.key.day, amount_minor))
             elif amount_minor < 0:
                 lines["OTHER_DEBITS"] += amount_minor
             elif entry_id in credited:
@@ -325,7 +325,7 @@ class Model:
                 lines["OTHER_CREDITS"] += amount_minor
             else:
                 lines["WAITING_CREDITS"] += amount_minor
-        return transfers_minor
+        return transfers
 
     def _find_debts(self, bank: str, movements: Iterable[Movement], last_sequence: int) -> Debts:
         payments = [
@@ -334,7 +334,7 @@ class Model:
             if it.payer and it.payee
         ]
         settlements = [settlement for settlement in self.settlements if settlement.sequence <= last_sequence]
-        return Debts(bank, payments, settlements, self.window_ends)
+        return Debts(bank, payments, settlements, self.closes)
 
     def _add_payouts(self, lines: Counter[str], booked: Iterable[Entry], window: int) -> set[Payout]:
         """Add the payouts that staff have paid by hand, and return those whose debits can be recognized."""

@@ -11,6 +11,7 @@ from interbank.v1 import bank_statement_pb2 as pb
 from nodes.rpc.errors import FailedPrecondition
 from tests.simulation.books import checks
 from tests.simulation.books.cluster import Cluster, Killed
+from tests.simulation.books.debts import Close
 from tests.simulation.books.history import IBANS, WHY
 from tests.simulation.books.model import (
     BANK,
@@ -97,13 +98,13 @@ class Play(Uploads):
         checks.link_credits(cluster, model, self._ordered)
         for name, real in self._banks.items():
             checks.check_transfers(cluster, model, name, count_keys(real.entries) + self._forged[name])
-        closed = [
-            (window.number, self._last_days[window.number], window.until_sequence)
-            for window in cluster.call("ListWindows", page_size=1000).windows
-            if window.HasField("closed_at") and not window.is_recovered
-        ]
+        windows = cluster.call("ListWindows", page_size=1000).windows
+        windows = [window for window in windows if window.HasField("closed_at") and not window.is_recovered]
+        closed = [(window.number, self._last_days[window.number], window.until_sequence) for window in windows]
         model.settlements = checks.read_settlements(cluster)
-        model.window_ends = {window: sequence for window, _, sequence in closed}
+        model.closes = {
+            it.number: Close(it.until_sequence, it.closed_at.ToDatetime(ZONE).date()) for it in windows
+        }
         periods = closed if is_thorough else self._random.sample(closed, min(1, len(closed)))
         for window, day, sequence in (0, self._today, NOW), *periods:
             for bank in BANKS if is_thorough or self._random.random() < 0.2 else (self._bank.name,):
@@ -245,13 +246,15 @@ class Play(Uploads):
 
     def _transfer_debts(self) -> None:
         """Let the banks pay most of the debts that are left in the closed windows."""
-        for window in self._model.window_ends:
+        for window in self._model.closes:
             for debt in self._cluster.call("GetWindow", number=window).window.debts:
                 if (window, debt.debtor, debt.creditor) not in self._transferred and self._random.random() < 0.8:
                     self._transferred.add((window, debt.debtor, debt.creditor))
+                    part_minor = self._random.choice((0, 0, 50))  # Some debts are paid in two parts.
                     for name, sign in (debt.debtor, -1), (debt.creditor, 1):
-                        if name in self._banks:
-                            self._banks[name].add(self._today, "settlement", sign * int(debt.amount_minor))
+                        for amount_minor in part_minor, int(debt.amount_minor) - part_minor:
+                            if name in self._banks and amount_minor:
+                                self._banks[name].add(self._today, "settlement", sign * amount_minor)
 
     def _settle(self) -> None:
         """Record the oldest window as settled. A kill may leave the debts of some pairs of banks unsettled."""

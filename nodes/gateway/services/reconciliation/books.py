@@ -7,7 +7,7 @@ so the entries are added up again if the real account has changed between two st
 withdrawal only afterwards, so the withdrawals of the leavers and of the runs under way are read first.
 """
 
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, time, tzinfo
 from functools import partial
@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from interbank.sanitize import quote
 from nodes.common.clock import clock
 from nodes.core.closed_loop import reconciliation as rules
-from nodes.core.closed_loop.bank_debts import BankDebts, Settlement, list_debts
+from nodes.core.closed_loop.bank_debts import BankDebts, Settlement, Transfer, list_debts
 from nodes.core.closed_loop.payouts import Payout
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.reconciliation import EntryFacts, FundingFacts, Reconciliation, Signs
@@ -61,8 +61,8 @@ class Cut(NamedTuple):
     """The number of the last chain entry whose changes of users count."""
     last_day: date
     time_zone: tzinfo
-    debts: Sequence[Debt]
-    """The bank's debts and claims in all windows up to this one, including those that have been settled."""
+    debts: Mapping[Debt, date]
+    """The result of `list_debts` for all windows up to this one."""
 
     @property
     def last_booking_date(self) -> str:
@@ -118,7 +118,7 @@ async def find_cut(bank: str, number: int, state: GatewayState) -> Cut:
         last_day = rules.find_last_day(*days, is_scheduled=window.closed_by == BY_GATEWAY)
         entry = await state.store.books.find_closing_entry(number)
     earlier = [closed for closed in state.windows.closed.values() if closed.number < window.number]
-    debts = list_debts(bank, [*earlier, window])
+    debts = list_debts(bank, [*earlier, window], zone)
     return Cut(bank, ibans[bank], sorted(ibans), window, entry, last_day, zone, debts)
 
 
@@ -184,8 +184,7 @@ class Books:
         ``initial_minor`` is the result of `read_unrecorded_balances`.
         """
         found = Reconciliation()
-        entry_sums = await self.sum_entries()  # This comes first, because it may renew `real`.
-        for entry_facts, sum_minor in entry_sums:
+        for entry_facts, sum_minor in await self._sum_entries():  # This comes first, because it may renew `real`.
             found.add(rules.classify_entry(entry_facts), sum_minor)
         async for scope in self.funding_steps(self.cut.window.until):
             for facts, sum_minor in await self.engine.read(partial(_sum_funding, scope)):
@@ -207,7 +206,7 @@ class Books:
         debts = await self.read_debts()
         found.add(rules.UNSETTLED_DEBT, sum(map(debts.owed_minor, debts.unsettled)))
         found.add(rules.SETTLED_DEBT, sum(debts.owed_minor(settlement.debt) for settlement in debts.settlements))
-        found.add(rules.IN_TRANSIT, self.in_transit_minor(debts, entry_sums))
+        found.add(rules.IN_TRANSIT, await self.read_in_transit_minor(debts))
         if merchants:
             found.add(rules.STALL_BALANCE, sum(merchants.stalls_minor.values()))
             found.add(rules.CASHIER_BALANCE, sum(merchants.cashiers_minor.values()))
@@ -240,8 +239,7 @@ class Books:
         iban, first_date = (account.iban, account.first_date) if account else ("", "")
         return EntryScope(cut.bank, iban, first_date, cut.last_booking_date, cut.window.until, self.credited)
 
-    async def sum_entries(self) -> list[tuple[EntryFacts, int]]:
-        """Return the sums of the entries by their facts, which may repeat."""
+    async def _sum_entries(self) -> list[tuple[EntryFacts, int]]:
         sums = list[tuple[EntryFacts, int]]()
 
         async def read(before: Position, state: ReadState) -> Position:
@@ -272,12 +270,20 @@ class Books:
         settlements.sort(key=lambda settlement: settlement.decision.sequence)
         return BankDebts(cut.bank, cut.debts, settlements)
 
-    def in_transit_minor(self, debts: BankDebts, entry_sums: Iterable[tuple[EntryFacts, int]]) -> int:
+    async def read_in_transit_minor(self, debts: BankDebts) -> int:
         """Return what is in transit between the banks. Without a statement, no transfer is awaited."""
-        if not self.real.first_date:
+
+        async def read(before: Position, state: ReadState) -> Position:
+            first = await state.store.books.find_entry_step(cut.bank, before)
+            transfers.extend(await state.store.books.list_marked(cut.bank, first, before, cut.last_booking_date))
+            return first
+
+        cut, transfers, position = self.cut, list[Transfer](), AFTER_ALL_ENTRIES
+        if not (self.real.first_date and (debts.debts or debts.settlements)):
             return 0
-        first_day = date.fromisoformat(self.real.first_date)
-        return debts.in_transit_minor(rules.sum_marked(entry_sums), first_day, self.cut.last_day)
+        while position != BEFORE_ALL_ENTRIES:
+            position = await self.engine.read(partial(read, position))
+        return debts.in_transit_minor(transfers, date.fromisoformat(self.real.first_date), cut.last_day)
 
     # -- deposits and withdrawals -----------------------------------------------
 

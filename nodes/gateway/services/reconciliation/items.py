@@ -312,7 +312,7 @@ async def _list_debts(books: Books, line: Line) -> list[pb.ReconciliationItem]:
             items.append(item := describe(pb.RECONCILIATION_ITEM_KIND_OTHER_BANK, settlement.debt))
             item.date, item.actor = settlement.day.isoformat(), transaction.actor
             item.transaction_id = format_transaction_id(*transaction.key)
-    if transit_minor := books.in_transit_minor(debts, await books.sum_entries()):
+    if transit_minor := await books.read_in_transit_minor(debts):
         kind = pb.RECONCILIATION_ITEM_KIND_SETTLEMENT_IN_TRANSIT
         items.append(pb.ReconciliationItem(kind=kind, amount_minor=rules.IN_TRANSIT[line] * transit_minor))
     return items

@@ -56,6 +56,7 @@ def test_the_sums_of_a_reconciliation_read_only_their_indexes():
         store.books.sum_funding(funding),
         store.books.find_entry_step("SBI", AFTER_ALL_ENTRIES),
         store.books.sum_entries(entries, BEFORE_ALL_ENTRIES, AFTER_ALL_ENTRIES),
+        store.books.list_marked("SBI", BEFORE_ALL_ENTRIES, AFTER_ALL_ENTRIES, ""),
     ):
         run_without_loop(read)
     store._connection.exec_trace = None
@@ -65,6 +66,16 @@ def test_the_sums_of_a_reconciliation_read_only_their_indexes():
     reads = [step for step in steps if " decision" in step or " bank_transfer" in step]
     assert reads
     assert all(step.startswith("SEARCH") and "COVERING INDEX" in step for step in reads), reads
+
+
+def test_the_settlements_are_found_without_reading_other_decisions():
+    store, statements = make_gateway_store(), []
+    store._connection.exec_trace = lambda _, *statement: statements.append(statement) or True
+    run_without_loop(store.books.list_settlements("SBI", range(1, 9), 9))
+    store._connection.exec_trace = None
+    [(sql, bindings)] = statements
+    [(*_, step)] = store._execute(f"EXPLAIN QUERY PLAN {sql}", bindings)
+    assert "INDEX decision_by_reference" in step
 
 
 def test_all_mandates_are_found_without_reading_other_decisions():

@@ -911,9 +911,12 @@ class Settling(Payouts):
     """HDFC is even, and has a debt of ``owed_minor`` to ICICI from window 1. A claim is negative."""
 
     async def owe(self, owed_minor):
-        banks = ("HDFC", "ICICI") if owed_minor > 0 else ("ICICI", "HDFC")
         await self.upload(self.entry(1, text=""), self.entry(-1))
         await self.mark(1, Disposition.OWN_MONEY)
+        await self.add_debt(owed_minor)
+
+    async def add_debt(self, owed_minor):
+        banks = ("HDFC", "ICICI") if owed_minor > 0 else ("ICICI", "HDFC")
         order = Transaction(uuid4().bytes, "alice", banks[0], "bob", banks[1], abs(owed_minor), "INR", "")
         assert (await self.office.engine.pay(order, Consent("", b"", clock.now_us()))).decision.is_committed
         self.debt = Debt((await self.office.close()).number, *banks, abs(owed_minor), "INR")
@@ -974,6 +977,33 @@ async def test_a_creditor_is_short_of_a_settlement_whose_transfer_never_comes(of
     assert await bank.standing() == (0, -100)
     await bank.transfer(100)
     assert await bank.standing() == (0, 0)
+
+
+async def test_a_settlement_whose_transfer_was_never_marked_does_not_affect_the_next(office):
+    await (bank := Settling(office)).owe(100)
+    await bank.record()
+    await bank.upload(bank.entry(-100))
+    office.today += TRANSIT_DAYS_MAX + 1
+    assert await bank.standing() == (0, 0)
+    await bank.add_debt(30)
+    await bank.record()
+    assert await bank.standing() == (30, 0)
+    await bank.transfer(-30)
+    assert await bank.standing() == (0, 0)
+
+
+async def test_one_transfer_pays_the_net_amount_of_several_windows_and_two_pay_one_debt(office):
+    await (bank := Settling(office)).owe(100)
+    await bank.record()
+    await bank.add_debt(-30)
+    await bank.transfer(-70)
+    assert await bank.standing() == (0, 0)
+    await bank.record()
+    office.today += TRANSIT_DAYS_MAX + 1
+    await bank.add_debt(50)
+    for amount_minor, left_minor in (-20, 30), (-30, 0):
+        await bank.transfer(amount_minor)
+        assert await bank.standing() == (left_minor, 0)
 
 
 async def test_a_marked_debit_pays_no_more_than_is_owed_and_its_mark_can_be_removed(office):
