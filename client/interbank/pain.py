@@ -39,6 +39,9 @@ _URN = "urn:iso:std:iso:20022:tech:xsd:"
 _NAMESPACE = re.compile(r"[\w:/.$-]{0,100}pain\.001\.(001\.(0[3-9]|1[01])|00[23]\.03)\b[\w:/.-]{0,100}", re.ASCII)
 """ISO's own, or that of a national subset, such as pain.001.001.03.ch.02 or pain.001.003.03."""
 _INDENTED_DECLARATION = re.compile(r"\A([ \t\n]+)(<\?xml [^>]*>)")
+_XML_START = re.compile(rb"(\xef\xbb\xbf|\xff\xfe|\0*\xfe\xff)?[\s\0]*<")
+_DECLARED_ENCODING = re.compile(rb"""\s*<\?xml[^>]*?encoding\s*=\s*["']([\w.-]+)""")
+_UNMARKED_UTF_16 = {b"<\0": "utf-16-le", b"\0<": "utf-16-be"}
 _CLOCK_SKEW = timedelta(minutes=5)
 _TAG_OR_TEXT = re.compile(r"<[^<>]*>?|[ \t\n]+|[^<]+")
 _ACCOUNT = {"Acct/Id/IBAN": "iban", "Acct/Id/Othr/Id": "user", "Agt/FinInstnId/ClrSysMmbId/MmbId": "bank"}
@@ -68,6 +71,19 @@ _FIELDS = {
     **{f"PmtInf/CdtTrfTxInf/{path}": field for path, field in _PAYMENT.items()},
 }
 """The elements that are read, by their path below CstmrCdtTrfInitn."""
+
+
+def is_xml(content: bytes) -> bool:
+    """Return whether a file begins with a tag."""
+    return _XML_START.match(content[:65_535]) is not None
+
+
+def declared_encoding(content: bytes) -> str:
+    """Return the encoding that an XML file without a byte order mark declares, or an empty string."""
+    if declared := _DECLARED_ENCODING.match(content[:200]):
+        # A declaration that can be read as ASCII is not in UTF-16, although .NET programs often claim so.
+        return "utf-8" if declared[1].lower() == b"utf-16" else declared[1].decode()
+    return _UNMARKED_UTF_16.get(content[:2], "")
 
 
 class Reader:

@@ -1,9 +1,8 @@
-"""Reads payment files in the ISO 20022 pain.001 and CSV formats, and writes reports of their outcomes.
+"""Reads payment files in the ISO 20022 pain.001 format or as lists, and writes reports of their outcomes.
 
 Nothing in this module contacts the gateway.
 """
 
-import csv
 import io
 import re
 from collections import Counter
@@ -23,18 +22,13 @@ from uuid import UUID
 from interbank import pain
 from interbank.csv_writer import CsvWriter
 from interbank.errors import ClientError, IdempotencyConflict, InvalidArgument, PermissionDenied, Rejected
+from interbank.lists.rows import Choices, Layout, ListError, Row, WrongLength
+from interbank.lists.table import SplitAmount, Table
 from interbank.models import PaymentResult, describe_reason
 from interbank.money import PAYMENT_MAX, format_amount, format_money, normalize_currency, parse_amount
 from interbank.names import normalize_account, normalize_bic, normalize_iban, normalize_user
 from interbank.sanitize import MEMO_MAX, quote, validate_memo
-from interbank.spreadsheets import (
-    EncodingError,
-    Header,
-    LocalAmounts,
-    blank_if_marker,
-    choose_encoding,
-    detect_separator,
-)
+from interbank.text_files import EncodingError, open_text
 
 FILE_BYTES_MAX = 128 * 2**20
 FILE_PAYMENTS_MAX = 200_000
@@ -43,10 +37,8 @@ FILE_HASHES_MAX, FILE_IDS_MAX = 100_000, 100
 
 _REFERENCE_MAX = 35
 _COLUMNS = ("payer", "payee", "amount", "currency", "memo", "end_to_end_id")
-_LINE_MAX = 65_535
+_REFERENCES = "end_to_end_id", "creditor_reference"
 _ENCODING_OPTION = 'encoding="windows-1252"'
-_SPLIT_AMOUNT = re.compile(r"[^\d,]*\d{1,3}(,\d{2,3})*,\d{3}(\.\d+)?( ?[A-Z]{3})?(?=,|$)")
-"""An unquoted 1,200.00 in a row that lacks its last value would pay 1, with the memo 200.00."""
 _REASON_CODES = {
     "insufficient_funds": "AM04",
     "payer_account_not_found": "AC02",
@@ -127,7 +119,7 @@ class PaymentFile:
     sha256: bytes
     """The SHA-256 hash of the file's content, as 32 bytes."""
     format: str
-    """The format of the file, which is ``"csv"`` or a pain.001 version such as ``"pain.001.001.03"``."""
+    """The format of the file, which is a pain.001 version such as ``"pain.001.001.03"``, or else ``"csv"``."""
     currency: str
     """The currency of all payments in the file, as an ISO 4217 code."""
     instructions: Sequence[Instruction] = field(repr=False)
@@ -221,18 +213,19 @@ def read_payment_file(
     encoding: str = "",
     encoding_option: str = _ENCODING_OPTION,
 ) -> PaymentFile:
-    """Read and validate an ISO 20022 pain.001 file or a CSV file, without contacting the gateway.
+    """Read and validate an ISO 20022 pain.001 file, a CSV file or a workbook, without contacting the gateway.
 
-    A CSV file must begin with a header row. The columns ``payer``, ``payee`` and ``amount`` are required. The
-    columns ``currency``, ``memo``, ``end_to_end_id`` and ``creditor_reference`` are optional.
+    A CSV file must have a header row. The columns ``payer``, ``payee`` and ``amount`` are required. The
+    columns ``currency``, ``memo``, ``end_to_end_id`` and ``creditor_reference`` are optional. A workbook
+    (.xlsx, .xls or .ods) needs the ``workbooks`` extra, and is treated as a CSV file with the same rows.
 
     Args:
         source: The path of the file, or its content as bytes.
         key: A unique name for a CSV file, such as ``"salaries-2027-01"``, which acts as the file's idempotency
             key. Omit it for a pain.001 file, which is identified by its ``MsgId`` element.
         currency: The ISO 4217 code to use for rows that do not specify a currency.
-        encoding: A fallback character encoding, such as ``"windows-1252"``. It is used only if the file has no
-            byte order mark, and is not valid in UTF-8 or in the encoding that it declares.
+        encoding: The character encoding, such as ``"windows-1252"``, of a file that is not in UTF-8 and has
+            neither a byte order mark nor an XML declaration.
         encoding_option: The example that an error message gives for how to specify an encoding. A command-line
             program can pass its own option, such as ``"--encoding windows-1252"``.
 
@@ -245,13 +238,15 @@ def read_payment_file(
         FailedPrecondition: The file is XML, and the library was installed without the ``iso20022`` extra.
     """
     if not isinstance(source, bytes):
+        if Path(source).stat().st_size > FILE_BYTES_MAX:
+            raise InvalidFile([_too_large()])
         with Path(source).open("rb") as file:
             source = file.read(FILE_BYTES_MAX + 1)
     return _Reader(source, currency).read(key, encoding, encoding_option)
 
 
-_BLANK_BYTES = b" \t\r\n\0\xef\xbb\xbf\xfe\xff"
-"""What an editor saves of an empty document: white space and a byte order mark, in UTF-8 or UTF-16."""
+def _too_large() -> Mistake:
+    return Mistake(1, "FF01", f"the file is larger than {FILE_BYTES_MAX >> 20} MiB; split it")
 
 
 class _TooManyMistakes(Exception):
@@ -263,29 +258,22 @@ class _Reader:
 
     def __init__(self, content: bytes, currency: str) -> None:
         self._content, self._default_currency = content, currency
-        self._encoding = ""
         self._currency = ""
         self._xml: pain.Reader | None = None
         self._accounts: dict[str, str] = {}
         self._instructions: list[Instruction] = []
         self._mistakes: set[tuple[int, str, str]] = set()
         self._agents: dict[Agent, int] = {}
-        self._amounts = LocalAmounts()
+        self._table: Table | None = None
 
     def read(self, key: str, encoding: str, encoding_option: str) -> PaymentFile:
         with suppress(_TooManyMistakes):
             if len(self._content) > FILE_BYTES_MAX:
-                self._note(1, "FF01", f"the file is larger than {FILE_BYTES_MAX >> 20} MiB; split it")
-            elif not self._content.strip(_BLANK_BYTES):
-                self._note(1, "AM18", "the file is empty, so it has no payments; save or export it again")
-            elif self._choose_encoding(encoding, encoding_option):
-                if next(self._chunks(), "").lstrip().startswith("<"):
-                    self._xml = pain.Reader(self._chunks, self._add, self._note)
-                    self._xml.read()
-                else:
-                    self._read_csv()
-                    self._check_decimal_marks()
-                self._check_name(key)
+                self._note(*_too_large())
+            elif pain.is_xml(self._content):
+                self._read_xml(key, pain.declared_encoding(self._content) or encoding)
+            else:
+                self._read_list(key, Choices(encoding, (), f"specify its encoding, as in {encoding_option}"))
         name, kind = (self._xml.name, self._xml.format) if self._xml else (key, "csv")
         if self._mistakes or not self._instructions:
             raise InvalidFile(self._mistakes or [(1, "AM18", "the file has no payments")], name, kind)
@@ -305,88 +293,61 @@ class _Reader:
         if len(self._mistakes) >= pain.MISTAKES_MAX:
             raise _TooManyMistakes
 
-    def _open(self) -> io.TextIOWrapper:
-        return io.TextIOWrapper(io.BytesIO(self._content), self._encoding)
+    def _read_xml(self, key: str, encoding: str) -> None:
+        def chunks() -> Iterator[str]:
+            with open_text(self._content, encoding) as text:
+                while chunk := text.read(65_535):
+                    yield chunk
 
-    def _chunks(self) -> Iterator[str]:
-        with self._open() as text:
-            while chunk := text.read(65_535):
-                yield chunk
-
-    def _choose_encoding(self, stated: str, option: str) -> bool:
+        self._xml = pain.Reader(chunks, self._add, self._note)
         try:
-            self._encoding = choose_encoding(self._content, stated, option)
+            self._xml.read()
         except EncodingError as error:
             self._note(error.line, "FF01", f"the file {error}")
-        return not self._mistakes
+        self._check_name(key)
 
     def _check_name(self, key: str) -> None:
         if self._xml is None:
             if problem := _check_text(key, MEMO_MAX) if key.strip() else "is missing":
-                self._note(1, "FF01", f"a CSV needs a key, such as salaries-2027-01; the key {problem}")
+                self._note(
+                    1, "FF01", f"a CSV file or a workbook needs a key, such as salaries-2027-01; the key {problem}"
+                )
         elif not self._mistakes:
             if problem := _check_text(self._xml.name, _REFERENCE_MAX) if self._xml.name else "must not be blank":
                 self._note(self._xml.name_line, "FF01", f"the MsgId {problem}")
             elif key not in ("", self._xml.name):
                 self._note(self._xml.name_line, "FF01", "a pain.001 is identified by its MsgId; omit the key")
 
-    def _lines(self) -> Iterator[str]:
-        """Yield the lines of a CSV. The parser blocks all other threads for as long as it works on one."""
-        with self._open() as text:
-            for number, line in enumerate(iter(lambda: text.readline(_LINE_MAX + 1), ""), 1):
-                if len(line) > _LINE_MAX:
-                    self._note(number, "FF01", f"the line has more than {_LINE_MAX:,} characters; shorten it")
-                    raise _TooManyMistakes
-                yield blank_if_marker(line, number)
-
-    def _read_csv(self) -> None:
-        delimiter = detect_separator(next(self._chunks(), ""))
-        if sum(each.count(delimiter) + each.count("\n") for each in self._chunks()) > 50 * FILE_PAYMENTS_MAX:
-            return self._note(1, "FF01", "the file has too many cells; split it")  # each takes memory
-        header: Header | None = None
-        rows, end = csv.reader(self._lines(), delimiter=delimiter, strict=True, skipinitialspace=True), 0
+    def _read_list(self, key: str, choices: Choices) -> None:
+        layout = Layout(_COLUMNS[:3], ("currency", "memo", *_REFERENCES), FILE_PAYMENTS_MAX, "amount", _REFERENCES)
         try:
-            for row in rows:
-                line, end = end + 1, rows.line_num
-                if not any(cells := [cell.strip() for cell in row]):
-                    continue
-                if header:
-                    self._add_row(line, header, cells, delimiter)
-                    continue
-                try:
-                    header = Header(cells, _COLUMNS[:3], (*_COLUMNS[3:], "creditor_reference"))
-                except ValueError as error:
-                    return self._note(line, "FF01", str(error))
-        except csv.Error as error:
-            self._note(end + 1, "FF01", f"the row is not valid CSV ({error}); check its quotation marks")
-        return None
-
-    def _add_row(self, line: int, header: Header, cells: list[str], delimiter: str) -> None:
-        try:
-            fields = {name: (line, cell) for name, cell in header.match(cells, delimiter).items()}
-        except ValueError as error:
-            self._note(line, "FF01", str(error))
+            self._table = Table(self._content, layout, choices)
+        except ListError as error:
+            self._note(error.line, "AM18" if isinstance(error, WrongLength) else "FF01", str(error))
             return
-        amount, rest = fields["amount"][1], ",".join(cells[header.columns.index("amount") :])
-        if delimiter == "," and "," not in amount and (split := _SPLIT_AMOUNT.match(rest)):
-            advice = "if that is one amount, quote it; otherwise write the amount with its decimal places"
-            self._note(line, "AM12", f"{quote(split[0])} is split at its comma; {advice}")
-        fields["amount"] = line, self._amounts.delocalize(line, amount, delimiter)
-        self._add(line, fields, amount)
-
-    def _check_decimal_marks(self) -> None:
-        for line, problem in self._amounts.find_ambiguous():
+        for row in self._table:
+            self._add_row(self._table, row)
+        for line, problem in self._table.amounts.find_ambiguous():
             if not self._mistakes:
                 self._note(line, "AM12", problem)
+        self._check_name(key)
 
-    def _add(self, line: int, fields: pain.Fields, amount_as_written: str = "") -> None:
+    def _add_row(self, table: Table, row: Row) -> None:
+        try:
+            values = table.match(row)
+        except ValueError as error:
+            self._note(row.line, "AM12" if isinstance(error, SplitAmount) else "FF01", str(error))
+        else:
+            self._add(row.line, {name: (row.line, cell) for name, cell in values.items()})
+
+    def _add(self, line: int, fields: pain.Fields) -> None:
         if len(self._instructions) == FILE_PAYMENTS_MAX:
             self._note(line, "AM18", f"the file has more than {FILE_PAYMENTS_MAX:,} payments; split it")
             raise _TooManyMistakes
         payer, payee = self._account(*fields["payer"], "payer"), self._account(*fields["payee"], "payee")
         if payer and payer == payee:
             self._note(fields["payee"][0], "AC03", f"the payee {payee} is also the payer; use another account")
-        amount_minor = self._amount(*fields["amount"], fields.get("currency", (line, ""))[1], amount_as_written)
+        amount_minor = self._amount(*fields["amount"], fields.get("currency", (line, ""))[1])
         texts = self._memo(fields), self._text(fields, "end_to_end_id", _REFERENCE_MAX)
         reference = self._text(fields, "creditor_reference", _REFERENCE_MAX)
         date = intern(fields.get("date", (line, ""))[1].strip()[:10])
@@ -419,7 +380,7 @@ class _Reader:
                 self._note(line, "AC02" if role == "payer" else "AC03", f"{role}: {problem}")
         return self._accounts.get(text, "")
 
-    def _amount(self, line: int, text: str, currency: str, as_written: str) -> int:
+    def _amount(self, line: int, text: str, currency: str) -> int:
         code = "AM03"
         try:
             if not (currency := currency or self._default_currency):
@@ -431,9 +392,12 @@ class _Reader:
                     f"this payment is in {currency}, but the first payment is in {self._currency}; split the file"
                 )
             code = "AM12"
-            amount_minor = parse_amount(Decimal(text) if self._xml else text, currency)
+            if self._table:
+                amount_minor = self._table.amounts.read(line, text, currency)
+            else:
+                amount_minor = parse_amount(Decimal(text), currency)
         except ValueError as error:
-            self._note(line, code, str(error).replace(quote(text), quote(as_written or text)))
+            self._note(line, code, str(error))
             return 0
         if amount_minor == 0:
             self._note(line, "AM01", "the amount is zero; remove the payment")

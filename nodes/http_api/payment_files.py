@@ -20,6 +20,7 @@ from interbank import (
 from interbank.deadlines import deadlines
 from interbank.errors import STREAM_REJECTIONS
 from interbank.file_payer import FilePayer, summarize
+from interbank.lists.table import is_workbook
 from interbank.models import answer_from_proto
 from interbank.payment_files import FILE_BYTES_MAX, Instruction
 from interbank.retry import Answer
@@ -105,9 +106,12 @@ async def _read_body(request: Request) -> bytes:
     request.state.body_bytes_max = FILE_BYTES_MAX  # only now that the gateway has confirmed the session
     try:
         async with asyncio.timeout(_UPLOAD_TIMEOUT_S):
-            return b"".join([chunk async for chunk in request.stream()])
+            content = b"".join([chunk async for chunk in request.stream()])
     except TimeoutError:
         raise Problem(503, "unavailable", f"the file did not arrive within {_UPLOAD_TIMEOUT_S:g} s") from None
+    if is_workbook(content):  # A fault in the native library that reads workbooks would end this public process.
+        raise Problem(415, "unsupported_media_type", "the body is a workbook or an archive; send a CSV file")
+    return content
 
 
 def _respond(result: FileResult, report_type: str) -> Response:

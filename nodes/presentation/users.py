@@ -48,6 +48,8 @@ def describe_imported(member: admin_pb2.ImportedMember, verdict: admin_pb2.Impor
         step.action, step.state = "Leave out", STEP_STATE_DECLINED
     elif verdict.gets_contact:
         step.action = "Set the contact of an existing member"
+        if verdict.is_mailed:
+            step.action += ", and invite by mail"
     elif verdict.outcome == admin_pb2.IMPORT_OUTCOME_ADDED:
         step.action = "Add and invite by mail" if verdict.is_mailed else "Add without a link"
         step.amount_minor = member.opening_minor

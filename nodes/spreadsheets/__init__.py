@@ -1,1 +1,1 @@
-"""Reads the CSV files that staff upload or pass to a command, such as a `funding_file`."""
+"""Gives meaning to the rows of the lists that staff upload or pass to a command. `interbank.lists` reads them."""

@@ -1,24 +1,22 @@
-"""Reads a CSV file of deposits or withdrawals into the rows of a `FundingBatch`, for a command or a page."""
+"""Reads a list of deposits or withdrawals into the rows of a `FundingBatch`, for a command or a page."""
 
+import re
 from collections.abc import Collection
 from typing import NamedTuple
 
-from interbank.money import fold_currency, parse_amount
+from interbank.lists.amounts import Amounts
+from interbank.lists.rows import NO_CHOICES, Choices, Layout
+from interbank.lists.table import Table
+from interbank.money import fold_currency
 from interbank.names import fold_user, is_user_name, normalize_account
 from interbank.sanitize import quote, validate_memo
-from interbank.spreadsheets import Header, LocalAmounts
 from interbank.v1.funding_pb2 import FundingRow
 from nodes.core.closed_loop.batches import normalize_row_id
+from nodes.core.list_limits import FUNDING_ROWS_MAX
 from nodes.core.models import Kind
-from nodes.spreadsheets.csv_files import (
-    IGNORE_ADVICE,
-    UnreadableCsv,
-    refuse_rounded_number,
-    refuse_split_amount,
-    split_csv,
-)
 
 _WHOLE_BALANCE = "all"
+_NEGATIVE = re.compile(r"[^\d]{0,9}[-\u2212(].*|[^-]*[-\u2212][^\d]{0,9}")
 
 
 class FundingFile(NamedTuple):
@@ -36,42 +34,27 @@ def read_funding_file(  # noqa: PLR0913 - the options of the command
     reason: str,
     *,
     banks: Collection[str] = (),
-    encoding: str = "",
-    ignored_columns: Collection[str] | None = None,
+    choices: Choices = NO_CHOICES,
+    rows_max: int = FUNDING_ROWS_MAX,
 ) -> FundingFile:
-    """Read a file whose rows are all of ``kind``. A withdrawal of ``all`` gets the amount 0.
+    """Read a list whose rows are all of ``kind``. A withdrawal of ``all`` gets the amount 0. Raises `ListError`.
 
-    ``reason`` applies to the rows that have none of their own. ``encoding`` is used if the file is not in UTF-8.
-    If the cluster's ``banks`` are only one, an account can be written as its user's name.
-    Only a command passes ``ignored_columns``, and the errors then recommend its option.
+    ``reason`` applies to the rows that have none of their own. If the cluster's ``banks`` are only one, an account
+    can be written as its user's name.
     """
-    try:
-        separator, lines = split_csv(content, encoding)
-    except UnreadableCsv as error:
-        return FundingFile([], [(error.line, str(error))], [])
-    line, titles = lines[0] if lines else (1, [])
-    advice, no_ids = "rename or remove it", "remove the column"
-    if ignored_columns is not None:
-        advice, no_ids = IGNORE_ADVICE, "pass `--ignore-column id`"
-    advice += f"; every row is then a {kind.name.lower()}, whatever that column contains"
-    try:
-        header = Header(titles, ("account", "amount"), ("currency", "reason", "id"), ignored_columns or (), advice)
-    except ValueError as error:
-        return FundingFile([], [(line, str(error))], [])
-    file = FundingFile([], [] if lines[1:] else [(line, "no rows follow the header")], [])
-    if header.ignored:
-        file.warnings.append(f"these columns are ignored: {', '.join(map(quote, header.ignored))}")
-    amounts, first_lines = LocalAmounts(), dict[str, int]()
-    for line, cells in lines[1:]:
+    advice = f"{choices.column_advice}; every row is then a {kind.name.lower()}, whatever that column contains"
+    layout = Layout(("account", "amount"), ("currency", "reason", "id"), rows_max, "amount")
+    table = Table(content, layout, choices._replace(column_advice=advice))
+    file, first_lines = FundingFile([], [], table.warnings), dict[str, int]()
+    for row in table:
+        line = row.line
         try:
-            values = header.match(cells, separator)
-            refuse_split_amount(header, cells, separator, "amount")
+            values = table.match(row)
             if fold_currency(values.get("currency", "")) not in ("", currency):
                 raise ValueError(f"the currency must be {currency}")
-            amount = amounts.delocalize(line, values["amount"], separator)
-            amount_minor = _parse_amount(amount, values["amount"], kind, currency)
+            amount_minor = _parse_amount(table.amounts, line, values["amount"], kind, currency)
             if (row_id := values.get("id")) == "":
-                raise ValueError(f"the id is empty: give every row an id, or {no_ids} to use none")
+                raise ValueError("the id is empty: give every row an id, or remove the column to use none")
             if row_id:
                 _check_row_id(row_id, line, first_lines)
             account, memo = _parse_account(values["account"], banks), parse_reason(values.get("reason") or reason)
@@ -80,7 +63,7 @@ def read_funding_file(  # noqa: PLR0913 - the options of the command
             )
         except ValueError as error:
             file.errors.append((line, str(error)))
-    return file._replace(errors=file.errors or list(amounts.find_ambiguous()))
+    return file._replace(errors=file.errors or list(table.amounts.find_ambiguous()))
 
 
 def _parse_account(text: str, banks: Collection[str]) -> str:
@@ -89,16 +72,16 @@ def _parse_account(text: str, banks: Collection[str]) -> str:
     return normalize_account(text)
 
 
-def _parse_amount(text: str, as_written: str, kind: Kind, currency: str) -> int:
+def _parse_amount(amounts: Amounts, line: int, text: str, kind: Kind, currency: str) -> int:
     if text.lower() == _WHOLE_BALANCE and kind is Kind.WITHDRAWAL:
         return 0
     try:
-        amount_minor = parse_amount(text, currency)
+        amount_minor = amounts.read(line, text, currency)
     except ValueError as error:
-        problem = str(error).replace(quote(text), quote(as_written))
-        if any(sign in text for sign in "-\u2212("):  # A debit must not be corrected into a credit.
+        problem = str(error)
+        if _NEGATIVE.fullmatch(text):  # A debit must not be corrected into a credit.
             problem = (
-                f"{quote(as_written)} may be negative, but every row is a {kind.name.lower()} of a"
+                f"{quote(text)} may be negative, but every row is a {kind.name.lower()} of a"
                 " positive amount: put deposits and withdrawals into separate files, without signs"
             )
         raise ValueError(f"amount: {problem}") from None
@@ -108,7 +91,6 @@ def _parse_amount(text: str, as_written: str, kind: Kind, currency: str) -> int:
 
 
 def _check_row_id(text: str, line: int, first_lines: dict[str, int]) -> None:
-    refuse_rounded_number(text, "id")
     if (first_line := first_lines.setdefault(normalize_row_id(text), line)) != line:
         raise ValueError(
             f"the id {quote(text)} is also on line {first_line}: remove a row that is repeated, or give each row"

@@ -1,34 +1,42 @@
 """Reads a list of members who leave, for the console and for `cluster user leave`."""
 
-from interbank.spreadsheets import Header, fold_column_name
+import re
+
+from interbank.lists.rows import NO_CHOICES, Choices, Layout, ListError, Row
+from interbank.lists.table import Table
+from interbank.names import fold_user, is_user_name, normalize_user
+from interbank.sanitize import quote
 from interbank.v1.admin_pb2 import Leaver
-from nodes.spreadsheets.csv_files import UnreadableCsv, split_csv
+from nodes.core.list_limits import LEAVERS_MAX
 
-_COLUMNS = "name", "iban", "holder"
-
-
-class UnreadableList(ValueError):
-    """A list of members is malformed. The message names the line."""
+_LAYOUT = Layout(("name",), ("iban", "holder"), LEAVERS_MAX, needs_header=False)
+_LIKE_IBAN = re.compile(r"(iban.*|[a-z]{2}[0-9]{2}.{8,})", re.IGNORECASE)
 
 
-def read_leavers(content: bytes, encoding: str = "") -> list[Leaver]:
-    """Return the members in CSV text, without their balances. Raises `UnreadableList`.
+def read_leavers(content: bytes, choices: Choices = NO_CHOICES) -> tuple[list[Leaver], list[str]]:
+    """Return the members without their balances, and the warnings about the file. Raises `ListError`.
 
     The columns are the user name, and optionally an IBAN and its holder. A header can give them another order.
     """
-    line, leavers = 1, []
-    try:
-        separator, rows = split_csv(content, encoding)
-        header = None
-        if rows and "name" in map(fold_column_name, rows[0][1]):
-            line, titles = rows.pop(0)
-            header = Header(titles, _COLUMNS[:1], _COLUMNS[1:])
-        for line, cells in rows:  # noqa: B007 - an error names the line
-            if not header and any(cells[len(_COLUMNS) :]):
-                raise ValueError("a row has a user name, an IBAN and a holder: quote a holder that has a comma")
-            values = header.match(cells, separator) if header else dict(zip(_COLUMNS, cells, strict=False))
-            name, iban, holder = (values.get(column, "") for column in _COLUMNS)
-            leavers.append(Leaver(name=name, iban=iban, holder=holder))
-    except ValueError as error:
-        raise UnreadableList(f"line {error.line if isinstance(error, UnreadableCsv) else line}: {error}") from None
-    return leavers
+    table, leavers = Table(content, _LAYOUT, choices), []
+    for row in table:
+        try:
+            if not table.has_header:
+                _check_positions(row)
+            values = table.match(row)
+            name, iban, holder = normalize_user(values["name"]), values.get("iban", ""), values.get("holder", "")
+        except ValueError as error:
+            raise ListError(row.line, str(error)) from None
+        leavers.append(Leaver(name=name, iban=iban, holder=holder))
+    return leavers, table.warnings
+
+
+def _check_positions(row: Row) -> None:
+    first, second, *_ = *row.cells, ""
+    if len(first.split()) > 1 or (is_user_name(fold_user(second)) and not _LIKE_IBAN.fullmatch(second)):
+        raise ValueError(
+            f"{quote(', '.join(filter(None, row.cells)))} is not one user name, optionally followed by an IBAN and"
+            " its holder: put each member on a separate line"
+        )
+    if any(row.cells[3:]):
+        raise ValueError("a row has a user name, an IBAN and a holder: quote a holder that has a comma")

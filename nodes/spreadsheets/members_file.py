@@ -1,17 +1,16 @@
 """Reads a list of members to import, for the console and for `cluster user import`."""
 
-import re
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from interbank.money import parse_amount
+from interbank.lists.rows import NO_CHOICES, Choices, Layout
+from interbank.lists.table import Table
 from interbank.names import fold_bank, normalize_user
 from interbank.sanitize import quote
-from interbank.spreadsheets import Header
 from interbank.v1.admin_pb2 import ImportedMember
+from nodes.core.list_limits import MEMBERS_MAX
 from nodes.core.users.display_names import CONTACT_SEPARATOR, parse_contact, parse_display_name
 from nodes.core.users.mail import address_in, parse_language
-from nodes.spreadsheets.csv_files import UnreadableCsv, refuse_split_amount, split_csv
 
 _ACCOUNT_COLUMNS = "name", "bank", "opening_balance"
 _CONTACT_COLUMNS = "email", "member_number"
@@ -33,42 +32,40 @@ class MembersFile(NamedTuple):
     separator: str
     rows: list[MemberRow]
     errors: dict[int, str]
+    warnings: list[str]
 
 
 def read_members(
     content: bytes,
     currency: str,
-    encoding: str = "",
-    ignored: Collection[str] = (),
-    advice: str = "remove it",
     *,
     has_mail: bool,
+    banks: Collection[str] = (),
+    choices: Choices = NO_CHOICES,
+    rows_max: int = MEMBERS_MAX,
 ) -> MembersFile:
-    """Parse a CSV file. ``advice`` says what to do about a column that is neither known nor ``ignored``.
+    """Parse a list. If the cluster's ``banks`` are only one, it need not name that bank. Raises `ListError`.
 
     Unless the cluster ``has_mail``, an email address is only a label, and may be any text.
     """
-    try:
-        separator, rows = split_csv(content, encoding)
-    except UnreadableCsv as error:
-        return MembersFile(",", [], {error.line: str(error)})
-    line, titles = rows[0] if rows else (1, [])
-    try:
-        header = Header(titles, ("name", "bank"), _OPTIONAL_COLUMNS, ignored, advice)
-    except ValueError as error:
-        return MembersFile(separator, [], {line: str(error)})
-    file, first_lines = MembersFile(separator, [], {}), dict[str, int]()
-    for line, cells in rows[1:]:
+    only_bank = next(iter(banks)) if len(banks) == 1 else ""
+    if only_bank:
+        layout = Layout(("name",), ("bank", *_OPTIONAL_COLUMNS), rows_max, "opening_balance")
+    else:
+        layout = Layout(("name", "bank"), _OPTIONAL_COLUMNS, rows_max, "opening_balance")
+    table = Table(content, layout, choices)
+    file, first_lines = MembersFile(table.separator or ",", [], {}, table.warnings), dict[str, int]()
+    for row in table:
+        line = row.line
         try:
-            values = header.match(cells, separator)
-            refuse_split_amount(header, cells, separator, "opening_balance")
+            values = table.match(row)
             name = normalize_user(values["name"])
             if first_lines.setdefault(name, line) != line:
                 raise ValueError(f"{name} is also on line {first_lines[name]}: list each user only once")
             member = ImportedMember(
                 name=name,
-                bank=fold_bank(values["bank"]),
-                opening_minor=_parse_amount_cell(values.get("opening_balance") or "0", separator, currency),
+                bank=fold_bank(values.get("bank") or only_bank),
+                opening_minor=_parse_amount_cell(table, line, values.get("opening_balance", ""), currency),
                 display_name=_parse_name_cell(values.get("display_name", "")),
                 contact=_parse_contact_cells(values, has_mail),
                 language=_parse_language_cell(values.get("language", "")),
@@ -76,21 +73,17 @@ def read_members(
         except ValueError as error:
             file.errors[line] = str(error)
         else:
-            filled = zip(header.columns, titles, cells, strict=True)
+            filled = zip(table.columns, table.titles, [*row.cells, *[""] * len(table.titles)], strict=False)
             others = {title: cell for column, title, cell in filled if title and column not in _ACCOUNT_COLUMNS}
             file.rows.append(MemberRow(line, member, others))
-    return file
+    return file._replace(errors=file.errors or dict(table.amounts.find_ambiguous()))
 
 
-def _parse_amount_cell(text: str, separator: str, currency: str) -> int:
-    if separator != ",":  # Excel uses another separator where the comma is the decimal mark.
-        if re.search(r"\.[0-9]{3}", text):
-            raise ValueError(f"{quote(text)} is an ambiguous amount: write it without a thousands separator")
-        text = text.replace(",", ".")
+def _parse_amount_cell(table: Table, line: int, cell: str, currency: str) -> int:
     try:
-        return parse_amount(text, currency)
+        return table.amounts.read(line, cell, currency) if cell else 0
     except ValueError as error:
-        raise ValueError(f"opening_balance: {error}") from None
+        raise ValueError(f"the opening balance {error}") from None
 
 
 def _parse_name_cell(cell: str) -> str:

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from interbank.names import is_address_list, normalize_bank, normalize_user
-from interbank.spreadsheets import Header
 from nodes.common.errors import CommandError
 from nodes.core.users.providers import DEFAULT_CLAIM, IDENTIFIER_RULE, is_identifier
 from orchestrator.cli.options import (
@@ -243,24 +242,24 @@ def _read_customers(
     file: Path, columns: list[str], encoding: str, ignored: Collection[str], optional: Sequence[str] = ()
 ) -> dict[int, dict[str, str]]:
     """Map each line number to its name and subjects, by column. All are checked before any is sent."""
+    from interbank.lists.rows import Layout
+    from interbank.lists.table import Table
+    from nodes.core.list_limits import COMMAND_ROWS_MAX
     from nodes.core.users.display_names import parse_display_name
-    from nodes.spreadsheets.csv_files import IGNORE_ADVICE, read_csv, refuse_rounded_number
+    from nodes.spreadsheets.command_files import command_choices, open_list
 
-    separator, rows = read_csv(file, encoding)
-    line, titles = rows[0] if rows else (1, [])
-    customers, first_lines = {}, dict[tuple[str, str], int]()
+    with open_list(file) as content:
+        table = Table(content, Layout(columns, optional, COMMAND_ROWS_MAX), command_choices(encoding, ignored))
+    customers, first_lines, line = {}, dict[tuple[str, str], int](), 0
     try:
-        header = Header(titles, columns, optional, ignored, IGNORE_ADVICE)
-        for line, row in rows[1:]:
-            # Empty cells at the end of a row are optional, because no amount can slip into another column.
-            padded = row if any(row[len(titles) :]) else [*row, *[""] * len(titles)][: len(titles)]
-            cells = header.match(padded, separator)
+        for row in table:
+            line = row.line
+            cells = table.match(row)
             display_name = cells.get("display_name", "")
             name, *subjects = (cells[column] for column in columns)
             if not (name and all(map(is_identifier, subjects))):
                 wanted = "a subject" if len(subjects) == 1 else "two subjects"
                 raise ValueError(f"must have a name and {wanted} of {IDENTIFIER_RULE}")
-            refuse_rounded_number(cells["subject"], "subject")
             fields = customers[line] = dict(zip(columns, [normalize_user(name), *subjects], strict=True))
             for column in ("name", "subject"):
                 if (first := first_lines.setdefault((column, fields[column]), line)) != line:

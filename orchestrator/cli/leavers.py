@@ -9,10 +9,9 @@ from uuid import uuid4
 import click
 
 from interbank.money import format_money
-from nodes.common.errors import CommandError
 from nodes.common.progress import Progress
 from orchestrator.cli.money.funding_files import ask
-from orchestrator.cli.options import by_option, folder_option, output_option
+from orchestrator.cli.options import by_option, folder_option, ignore_column_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import DECLINED, OK
@@ -26,9 +25,10 @@ _MEMBERS_PER_CALL = 100
     "--list",
     "file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="A CSV file with a user name in each row, optionally followed by an IBAN and its holder.",
+    help="A CSV file or a workbook with a user name in each row, optionally followed by an IBAN and its holder.",
 )
 @click.option("--encoding", default="", metavar="NAME", help="The file's character encoding, if it is not UTF-8.")
+@ignore_column_option
 @click.option("--reason", required=True, help="The reason for this change. It is recorded permanently.")
 @click.option("--dry-run", is_flag=True, help="Show the balances and the obstacles, but change nothing.")
 @click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
@@ -53,18 +53,23 @@ def user_leave(
     """
     from interbank.deadlines import deadlines
     from interbank.v1 import admin_pb2 as pb
-    from nodes.spreadsheets.leavers_file import UnreadableList, read_leavers
+    from nodes.spreadsheets.command_files import command_choices, open_list
+    from nodes.spreadsheets.leavers_file import read_leavers
     from orchestrator.admin.client import connect_gateway
     from orchestrator.admin.registry.users import confirm, require_running
     from orchestrator.config.cluster_yaml import load_config
 
     if bool(names) == bool(file):
         raise click.UsageError("give either the members' user names or --list")
-    try:
-        listed = read_leavers(file.read_bytes(), options["encoding"]) if file else []
-    except UnreadableList as error:
-        raise CommandError(f"{file}, {error}") from None
-    query = pb.PreviewOffboardingRequest(leavers=listed or [pb.Leaver(name=name) for name in names])
+    leavers = [pb.Leaver(name=name) for name in names]
+    if file:
+        with open_list(file) as content:
+            leavers, warnings = read_leavers(
+                content, command_choices(options["encoding"], options["ignored_columns"])
+            )
+        for warning in warnings:
+            click.echo(f"WARNING: {warning}", err=True)
+    query = pb.PreviewOffboardingRequest(leavers=leavers)
     require_running(config := load_config(folder.config))
     money = partial(format_money, currency=config.currency)
     with connect_gateway(config) as gateway:

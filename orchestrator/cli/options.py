@@ -389,7 +389,7 @@ ignore_column_option = click.option(
     "ignored_columns",
     multiple=True,
     metavar="NAME",
-    help="Accept this column of the CSV file, but do not act on it. Any other column that the command does not"
+    help="Accept this column of the list, but do not act on it. Any other column that the command does not"
     " know is an error. Repeat this option for each column.",
 )
 

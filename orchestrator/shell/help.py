@@ -53,8 +53,8 @@ pay USER@BANK AMOUNT from BANK [memo "..."] [id KEY] [--force]
       --force    Pay even if this looks like a repeat of an earlier payment.""",
     "pay-file": """\
 pay-file FILE [id KEY] [OPTIONS]
-    Make all payments in a CSV or ISO 20022 pain.001 file. A CSV file needs
-    `id KEY`, which identifies the file so that it is never paid twice.
+    Make all payments in a workbook, a CSV file or a pain.001 file. The first
+    two need `id KEY`, which identifies the file so that it is never paid twice.
       --dry-run        Check the file without paying anything.
       --report PATH    Write the report of outcomes to PATH. By default, the
                        report is written next to the file.

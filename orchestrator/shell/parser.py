@@ -114,7 +114,7 @@ class Pay:
 
 @dataclass(frozen=True)
 class PayFile:
-    """Make the payments in a pain.001 or CSV file.
+    """Make the payments in a pain.001 file, a CSV file or a workbook.
 
     ``key`` identifies a CSV file. ``report`` is the path of the report, which by default is written next to the
     file.

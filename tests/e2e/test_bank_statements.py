@@ -29,6 +29,7 @@ from tests.support import camt
 from tests.support.browser import Device, button, confirm, look_at
 from tests.support.running_cluster import call
 from tests.support.timing import wait_until
+from tests.support.workbooks import xlsx
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(400)]
 
@@ -558,6 +559,40 @@ def test_a_leaver_is_paid_what_a_recall_leaves_and_the_banks_charge_is_booked(ca
     accept(olga, omar)
     assert [*json.loads(campus.run("payout", "show", run["id"], "-o", "json"))["run"]["totals"]] == ["sent"]
     campus.run("payout", "check")
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("path", "rows"),
+    [
+        ("/users/_import/file", [["name", "display_name", "phone"], ["cook", "Küche", "+49 1"]]),
+        (
+            "/users/_leave/list",
+            [["name", "iban", "holder", "phone"], ["m1", "DE02120300000000202051", "Küche", ""]],
+        ),
+        ("/top-ups", [["account", "amount", "reason", "phone"], ["m1", "1.250,00", "Küche", "+49 1"]]),
+    ],
+    ids=["members", "leavers", "deposits"],
+)
+def test_every_page_takes_a_workbook_and_asks_for_an_encoding_and_about_a_further_column(operators, path, rows):
+    olga, rows = operators[0], [["Spring term"], [], *rows]
+    for content in "\r".join(map(";".join, rows)).encode("macintosh"), xlsx(*rows):
+        olga.goto(path)
+        form = olga.locator("form", has=olga.get_by_label("Encoding"))
+        for field in form.locator("[name=name], [name=reason]").all():
+            field.fill("spring")
+        form.locator("[type=file]").set_input_files({"name": "list", "mimeType": "text/csv", "buffer": content})
+        if not content.startswith(b"PK"):
+            button(form, "Preview").click()
+            expect(form.locator("#errors")).to_contain_text("Encoding")
+            form.get_by_label("Encoding").select_option("macintosh")
+        button(form, "Preview").click()
+        form.get_by_label("phone").check()
+        expect(form).not_to_contain_text("--")
+        look_at(olga, f"list-{rows[2][1]}")
+        button(form, "Preview").click()
+        expect(olga.locator("main")).to_contain_text("Küche")
+        expect(olga.locator(".notice", has_text="phone")).to_be_visible()
 
 
 @pytest.mark.ci

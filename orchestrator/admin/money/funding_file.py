@@ -1,4 +1,4 @@
-"""Sends the rows of a CSV file to the gateway's FundingService, in parts that each fit into one request."""
+"""Sends the rows of a list to the gateway's FundingService, in parts that each fit into one request."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial

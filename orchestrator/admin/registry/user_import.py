@@ -1,4 +1,4 @@
-"""Imports a CSV file of members through the gateway, and writes the links that are not mailed to another file.
+"""Imports a list of members through the gateway, and writes the links that are not mailed to another file.
 
 The gateway decides who is added (`nodes.gateway.services.users.importing`). This module keeps the links file,
 which is also the import's write-ahead log. Before a link is requested, the user's row is saved with a key in place
@@ -26,13 +26,15 @@ from pathlib import Path
 from uuid import uuid4
 
 from interbank.deadlines import deadlines
+from interbank.lists.rows import Choices, Layout, fold_column_name
+from interbank.lists.table import read_rows
 from interbank.sanitize import escape_formula, quote
-from interbank.spreadsheets import fold_column_name
 from interbank.v1 import admin_pb2 as pb
 from interbank.v1.access_pb2 import ROLE_CUSTOMER
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
-from nodes.spreadsheets.csv_files import IGNORE_ADVICE, read_csv
+from nodes.core.list_limits import COMMAND_ROWS_MAX
+from nodes.spreadsheets.command_files import command_choices, open_list
 from nodes.spreadsheets.members_file import MemberRow, read_members
 from orchestrator.admin.client import AdminClient
 from orchestrator.admin.registry.users import confirm, describe_link
@@ -83,13 +85,19 @@ class UserImport:
         self._rows = _read_links(links) if links else {}
         self._plan: list[tuple[MemberRow, pb.ImportVerdict]] = []
 
-    def check(self, encoding: str, ignored: Collection[str]) -> None:
-        """Validate both files against the registry, and change nothing. Raises `CommandError` with all errors."""
-        advice = f"{IGNORE_ADVICE}, which only copies the column to the links file"
-        content = self._source.read_bytes()
-        self._separator, rows, errors = read_members(
-            content, self._config.currency, encoding, ignored, advice, has_mail=self._config.mail is not None
-        )
+    def check(self, encoding: str, ignored: Collection[str]) -> list[str]:
+        """Validate both files, change nothing, and return the warnings. Raises `CommandError` with all errors."""
+        config, choices = self._config, command_choices(encoding, ignored)
+        advice = f"{choices.column_advice}, which only copies the column to the links file"
+        with open_list(self._source) as content:
+            self._separator, rows, errors, warnings = read_members(
+                content,
+                config.currency,
+                has_mail=config.mail is not None,
+                banks=config.banks,
+                choices=choices._replace(column_advice=advice),
+                rows_max=COMMAND_ROWS_MAX,
+            )
         for title in rows[0].other_cells if rows else ():
             if fold_column_name(title) in map(fold_column_name, _LINK_COLUMNS):
                 errors[1] = f"the links file has its own column {quote(title)}: rename it or remove it"
@@ -113,6 +121,7 @@ class UserImport:
                 f"no user was added, because {len(unmailed):,} of the invitations cannot be mailed (the first is"
                 f" on line {unmailed[0].line}): pass `--links FILE` to receive those links"
             )
+        return warnings
 
     def _compare_with_links(self, row: MemberRow, verdict: pb.ImportVerdict) -> str:
         """Return an error if the links file contradicts a member's row, or else an empty string."""
@@ -134,13 +143,13 @@ class UserImport:
         row, saved, differences = self._rows[name], dict[str, str](), []
         for title, cell in row.items():
             saved[fold_column_name(title)] = cell or saved.get(fold_column_name(title), "")
-        # A new column contradicts nothing, unless it may be an old column with another title and value.
+        # A new cell contradicts nothing, unless its column may be an old one with another title and value.
         titles = {fold_column_name(escape_formula(title)) for title in (*_LINK_COLUMNS, *other_cells)}
         cells = {"", *map(_fold_cell, other_cells.values())}
         lost = [cell for title, cell in saved.items() if title not in titles and _fold_cell(cell) not in cells]
         for title, cell in other_cells.items():
             before = saved.get(fold_column_name(escape_formula(title)), lost[0] if lost else None)
-            if before is None:
+            if not before:
                 row[escape_formula(title)] = cell
             elif _fold_cell(before) != _fold_cell(cell):
                 differences.append(f"{quote(title)} was {before!r} and is now {cell!r}")
@@ -225,7 +234,14 @@ def _fold_cell(cell: str) -> str:
 
 def _read_links(path: Path) -> dict[str, dict[str, str]]:
     """Return the rows that earlier runs have written, by user name."""
-    rows = [cells for _, cells in read_csv(path, "")[1]] if path.exists() else []
-    if rows and (rows[0][:3] != _LINK_COLUMNS or any(len(cells) != len(rows[0]) for cells in rows)):
+    if not path.exists():
+        return {}
+    with open_list(path) as content:
+        layout = Layout(_LINK_COLUMNS, (), COMMAND_ROWS_MAX)
+        separator, lines = read_rows(content, layout, Choices(encoding_advice="pass another --links file"))
+        rows = [line.cells for line in lines]
+    if rows and (
+        not separator or rows[0][:3] != _LINK_COLUMNS or any(len(cells) != len(rows[0]) for cells in rows)
+    ):
         raise CommandError(f"{path} is not the links file of an earlier import: pass another --links file")
     return {cells[0]: dict(zip(rows[0], cells, strict=True)) for cells in rows[1:]}

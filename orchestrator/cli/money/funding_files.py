@@ -11,6 +11,7 @@ from interbank.money import format_money
 from interbank.names import payment_id_from_key
 from nodes.common.progress import Progress
 from nodes.core.closed_loop.batches import describe_largest
+from nodes.core.list_limits import COMMAND_ROWS_MAX
 from nodes.core.models import Kind, Reason
 from nodes.presentation.declines import explain_decline
 from orchestrator.cli.options import by_option, folder_option, ignore_column_option, output_option
@@ -83,6 +84,7 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
     def command(
         *, file: Path, dry_run: bool, yes: bool, output: str, folder: ClusterFolder, **options: Any
     ) -> None:
+        from nodes.spreadsheets.command_files import command_choices, open_list
         from nodes.spreadsheets.funding_file import read_funding_file
         from orchestrator.admin.client import connect_gateway
         from orchestrator.admin.money.funding_file import preview_file, run_plan
@@ -92,15 +94,16 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
         with connect_gateway(config) as gateway:
             with Progress() as progress:
                 progress.update("checking the file")
-                content = read_funding_file(
-                    file.read_bytes(),
-                    kind,
-                    config.currency,
-                    options["reason"],
-                    banks=config.banks,
-                    encoding=options["encoding"],
-                    ignored_columns=options["ignored_columns"],
-                )
+                with open_list(file) as data:
+                    content = read_funding_file(
+                        data,
+                        kind,
+                        config.currency,
+                        options["reason"],
+                        banks=config.banks,
+                        choices=command_choices(options["encoding"], options["ignored_columns"]),
+                        rows_max=COMMAND_ROWS_MAX,
+                    )
                 for row in content.rows:
                     row.is_cash = options["is_cash"]
                 plan = preview_file(gateway, kind, options["key"], content, file)
@@ -181,14 +184,14 @@ def ask(question: str) -> None:
 deposit_file = _make_command(
     "deposit",
     Kind.DEPOSIT,
-    summary="Add money to the accounts in a CSV file.",
+    summary="Add money to the accounts in a CSV file or a workbook.",
     amounts="Amounts may have a decimal comma.",
     example="january.csv --id allowance-2027-01 --reason allowance",
 )
 withdraw_file = _make_command(
     "withdraw",
     Kind.WITHDRAWAL,
-    summary="Take money out of the accounts in a CSV file.",
+    summary="Take money out of the accounts in a CSV file or a workbook.",
     amounts="The amount `all` withdraws everything that is available.",
     example="guests.csv --id festival-2027 --reason payout",
 )

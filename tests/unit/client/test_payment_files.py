@@ -151,7 +151,7 @@ XML_MISTAKES = [
     ("café", "&#x202e;", 19, "FF01", "right-to-left override"),
     ("café", "A & B", 19, "FF01", "not well-formed"),
     ("café", "&secret;", 19, "FF01", "Entity 'secret' not defined"),
-    ("café", "\udce9", 19, "FF01", "cannot be read as UTF-8"),
+    ("café", "\udce9", 19, "FF01", "is not UTF-8 text"),
     ('"INR">2', '"EUR">2', 22, "AM03", "in EUR, but the first payment is in INR"),
     ("DE89", "DE88", 23, "AC03", "check digits"),
     ("<NbOfTxs>1", "<NbOfTxs>3", 27, "AM18", "PmtInf's payments is 1"),
@@ -207,26 +207,17 @@ def test_an_encoding_that_is_no_character_set_is_refused(encoding):
 
 
 @pytest.mark.parametrize(
-    ("declared", "actual", "stated"),
-    [
-        ("UTF-32", "utf-32", ""),
-        ("UTF-8", "utf-32be", "utf-32be"),
-        ("UTF-8", "cp037", "cp037"),
-        ("IBM037", "latin-1", ""),
-        ("UTF-7", "utf-8-sig", ""),
-        ("UTF-7", "utf-16", ""),
-    ],
+    ("declared", "actual"), [("UTF-8", "cp1252"), ("ISO-8859-1", "utf-8"), ("IBM037", "latin-1")]
 )
-def test_a_pain001_in_an_unusual_encoding_is_refused(declared, actual, stated):
-    with pytest.raises(InvalidFile, match="not accepted for XML"):
-        read_payment_file(pain001().replace("UTF-8", declared).encode(actual), encoding=stated)
+def test_a_pain001_that_contradicts_its_declaration_is_refused(declared, actual):
+    assert refusal(pain001().replace("UTF-8", declared).encode(actual)).mistakes[0].code == "FF01"
 
 
 def test_size_payments_and_mistakes_are_capped(monkeypatch):
     assert len(refusal(CSV + "alice@HDFC,bob@HDFC,0,INR,,\n" * 100, "k").mistakes) == 20
     monkeypatch.setattr(payment_files, "FILE_PAYMENTS_MAX", 2)
     assert has_mistake(refusal(pain001()), 30, "AM18", "more than 2 payments")
-    assert has_mistake(refusal(CSV + "," * 100, "k"), 1, "FF01", "too many cells")
+    assert has_mistake(refusal(CSV + "a@A,b@B,1,INR,,\n", "k"), 4, "AM18", "more than 2 rows")
     monkeypatch.setattr(payment_files, "FILE_BYTES_MAX", 1000)
     assert has_mistake(refusal(pain001()), 1, "FF01", "larger than")
 
@@ -335,16 +326,15 @@ def test_a_csv_in_another_encoding_is_read_only_if_that_is_stated(encoding, memo
     assert 'specify its encoding, as in encoding="windows-1252"' in refusal(content, "k").message
 
 
-@pytest.mark.parametrize("stated", ["ISO-8859-1", "binary"])
-@pytest.mark.parametrize("actual", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_file_that_earlier_releases_could_read_is_read_the_same_whatever_is_stated(actual, stated):
+@pytest.mark.parametrize("actual", ["utf-8-sig", "utf-16"])
+def test_a_byte_order_mark_outweighs_the_stated_encoding(actual):
     content = memo_csv("Café").encode(actual)
-    assert read_payment_file(content, "k", "INR", encoding=stated) == read_payment_file(content, "k", "INR")
+    assert read_payment_file(content, "k", "INR", encoding="latin-1") == read_payment_file(content, "k", "INR")
 
 
 @pytest.mark.parametrize("stated", ["klingon", "zlib", "punycode", "a\0", "ascii"], ids=ascii)
 def test_a_stated_encoding_that_is_unknown_or_does_not_fit_is_refused(stated):
-    with pytest.raises(InvalidFile, match=r"unknown encoding|line 2: the file cannot be read as ASCII"):
+    with pytest.raises(InvalidFile, match=r"unknown encoding|line 2: the file is not ASCII"):
         read_payment_file(memo_csv("Café").encode("cp1252"), "k", "INR", encoding=stated)
 
 
@@ -444,18 +434,18 @@ def test_accounts_that_invite_backtracking_are_refused():
 
 
 CSV_MISTAKES = [
-    (CSV, "", 1, "AM18", "no payments"),
+    (CSV, "", 1, "AM18", "empty"),
     ("payee,", "", 1, "FF01", "header must contain"),
     ("currency", "curency", 1, "FF01", "curency"),
     ("memo", "amount", 1, "FF01", "'amount' is repeated"),
     ("memo", "Debit/credit", 1, "FF01", "'Debit/credit' is unknown"),
     ("10.50", "1,000.50", 2, "FF01", "quote a value"),
     ("10.50", '"1050,000"', 2, "AM12", "decimal mark"),
-    ("10.50", "-1", 2, "AM12", "not an amount"),
+    ("10.50", "-1", 2, "AM12", "negative"),
     ("INR", "", 2, "AM03", "currency is missing"),
     ("bob@ICICI", "bob", 2, "AC03", "user@BANK"),
     ("E1", "E" * 36, 2, "FF01", "at most 35"),
-    ("rent", "\0", 2, "FF01", "a control character"),
+    ("rent", "\x01", 2, "FF01", "a control character"),
     ('two"', "two", 3, "FF01", "quotation marks"),
     ("two", "\udce9", 3, "FF01", "save it as UTF-8"),
     (CSV, "payer;payee;amount;currency\na@A;b@B;1,234;INR", 2, "AM12", "'1,234' is an ambiguous"),

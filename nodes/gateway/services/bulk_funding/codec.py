@@ -1,7 +1,7 @@
 """Converts between the messages of funding.proto and a `nodes.core.closed_loop.batches.Batch`."""
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from uuid import UUID
 
 from interbank.money import PAYMENT_MAX
@@ -12,6 +12,7 @@ from interbank.v1.account_pb2 import ChangeAccountRequest
 from interbank.v1.payment_pb2 import DeclineReason, Outcome, TransactionKind
 from nodes.core.closed_loop.batches import Batch, Progress, Row, is_payout_row_id, normalize_row_id
 from nodes.core.kinds import FUNDING
+from nodes.core.list_limits import COMMAND_ROWS_MAX
 from nodes.core.models import Kind, Transaction
 from nodes.gateway.services.payments.operator_orders import parse_change
 from nodes.rpc.errors import invalid_fields
@@ -71,8 +72,10 @@ def parse_proposed(batch: pb.FundingBatch) -> Batch:
     return parsed
 
 
-def add_rows(batch: Batch, rows: Iterable[pb.FundingRow]) -> None:
+def add_rows(batch: Batch, rows: Sequence[pb.FundingRow]) -> None:
     """Append rows to a batch. Each row that is malformed or has a reserved row ID gets an error."""
+    if len(batch.rows) + len(rows) > COMMAND_ROWS_MAX:
+        raise invalid_fields(("batch.rows", f"must contain at most {COMMAND_ROWS_MAX:,} rows"))
     for row in rows:
         progress = _parse_progress(batch.kind, row)
         if not progress.error and is_payout_row_id(row_id := progress.row.row_id):

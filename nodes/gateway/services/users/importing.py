@@ -4,13 +4,15 @@
     ----------------------------------------------------  -----------------------------------------
     does not exist                                        added and invited
     has another role, bank, balance, name or contact      refused, because she may be a namesake
+    has no credential, and receives her first address     renewed, if the cluster can mail her
     has no credential, and an expired invitation          expired, or renewed on request
     has neither a credential nor an invitation            skipped, or renewed on request
     has the unused link of the same ``link_key``          repeated: the lost link is replaced
     exists                                                skipped
 
 An existing member receives the email address or member number that she lacks, unless it was erased or she has
-left. Each page is judged again in the query that commits it, so a repeat pays no opening balance twice.
+left. Her row may omit the opening balance. Each page is judged again in the query that commits it, so a repeat
+pays no opening balance twice.
 
 Only the operator's certificate receives links. One operator at a console must never hold a usable link, so a
 member who is imported there and cannot be mailed has no link until staff create one on her page.
@@ -28,6 +30,7 @@ from interbank.v1 import admin_pb2 as pb
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED
 from nodes.common.clock import clock
 from nodes.core.closed_loop.batches import shorten
+from nodes.core.list_limits import MEMBERS_MAX
 from nodes.core.roles import Role
 from nodes.core.users.display_names import CONTACT_SEPARATOR, DisplayName, has_left, refuse_merchant_names
 from nodes.core.users.enrolment import NAMES_MAX
@@ -47,7 +50,6 @@ from nodes.rpc.context import Caller
 from nodes.rpc.errors import FailedPrecondition
 from nodes.storage.copy import pages
 
-MEMBERS_MAX = 10_000
 PAGE = 100
 """The members in one query, which bounds the delay of the payments that wait for it."""
 _ACCOUNTS_PAGE = 1000
@@ -197,15 +199,20 @@ class Importer:
             or has_left(user, self._access.registry.retired)
         )
         gets_contact = not (has_gone or row.is_contact_erased) and _split(row.contact) < _split(member.contact)
-        outcome = self._judge_link(member, user, invitation)
+        gets_address = gets_contact and self._is_mailed(user, member.contact) and not address_in(row.contact)
+        outcome = self._judge_link(member, user, invitation, gets_address=gets_address)
         is_mailed = outcome in _INVITING and self._is_mailed(user, member.contact if gets_contact else row.contact)
         version = row.contact_set_at_us if gets_contact else 0
         return _Verdict(outcome=outcome, gets_contact=gets_contact, is_mailed=is_mailed, contact_version=version)
 
-    def _judge_link(self, member: _Member, user: User, invitation: Mail | None) -> pb.ImportOutcome.ValueType:
+    def _judge_link(
+        self, member: _Member, user: User, invitation: Mail | None, *, gets_address: bool
+    ) -> pb.ImportOutcome.ValueType:
         """Return whether an existing member is invited again."""
         if not user.is_enabled or user.password_digest or user.passkeys or user.identity:
             return pb.IMPORT_OUTCOME_SKIPPED
+        if gets_address and not user.secured_at_us:
+            return pb.IMPORT_OUTCOME_RENEWED
         if not user.activation:  # She may have been imported at the console, which creates no link.
             is_due = self._renew and not user.secured_at_us
             return pb.IMPORT_OUTCOME_RENEWED if is_due else pb.IMPORT_OUTCOME_SKIPPED
@@ -291,9 +298,10 @@ def _split(contact: str) -> set[str]:
 def _require_same_person(member: _Member, user: User, row: DisplayName) -> None:
     """Raise `RegistryError` if a row contradicts the user. Its message has personal data, so do not log it."""
     name, account = user.name, user.account_at(member.bank)
-    if user.role != Role.CUSTOMER or not account or account.opening_minor != member.opening_minor:
+    if user.role != Role.CUSTOMER or not account or member.opening_minor not in (0, account.opening_minor):
         raise RegistryError(
-            f"{name} already exists with another role, bank or opening balance: choose another name"
+            f"{name} already exists with another role, bank or opening balance: if this is the same person, give"
+            " her bank and no opening balance; otherwise, choose another name"
         )
     stored, given = _split(row.contact), _split(member.contact)
     if member.display_name and row.text not in ("", member.display_name):

@@ -15,6 +15,7 @@ from nodes.core.closed_loop.batches import shorten
 from nodes.core.closed_loop.payout_destinations import had_iban, held_until_us, is_void
 from nodes.core.closed_loop.payout_plans import has_failed
 from nodes.core.closed_loop.payouts import Note, Payout
+from nodes.core.list_limits import LEAVERS_MAX
 from nodes.core.users.registry import Task, User
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
@@ -30,7 +31,6 @@ from nodes.presentation.payouts import NOTE_TEXTS, describe_hold
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from nodes.storage.copy import pages
 
-LEAVERS_MAX = 10_000
 _Row = pb.PreviewOffboardingResponse.Row
 
 

@@ -10,20 +10,22 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 
 from fastapi import APIRouter, Request, Response
 from google.protobuf.message import DecodeError
-from starlette.datastructures import UploadFile
 
 from interbank import InvalidArgument
 from interbank.deadlines import deadlines
+from interbank.lists.rows import ListError
 from interbank.v1 import admin_pb2 as pb
+from nodes.core.list_limits import MEMBERS_MAX
 from nodes.presentation.users import summarize_import
 from nodes.spreadsheets.members_file import read_members
 from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import page, receipt
 from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import CurrentConsole
+from nodes.web.staff.lists import read_list_form
 
-_LIST_BYTES_MAX = 750_000
-"""Even if it cannot be compressed, such a list fits into a field of a form, and into a request to the gateway."""
+_UNPACKED_BYTES_MAX = 2048 * MEMBERS_MAX
+"""More than the longest possible rows need."""
 _PAGE = "member_import.html.j2"
 
 router = APIRouter(prefix="/users/_import")
@@ -38,24 +40,32 @@ async def ask_for_members(request: Request) -> Response:
 @router.post("/file", dependencies=[requires_role_for(pb.ImportUsersRequest)])
 async def preview_members(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Show every error in an uploaded file, or else the form that imports it."""
-    upload, currency = (await request.form()).get("file"), console.config.currency
-    content = await upload.read(4 * _LIST_BYTES_MAX) if isinstance(upload, UploadFile) else b""
-    _, rows, errors = await asyncio.to_thread(read_members, content, currency, has_mail=console.config.has_mail)
+    upload, config = await read_list_form(await request.form()), console.config
+    try:
+        _, rows, errors, warnings = await asyncio.to_thread(
+            read_members,
+            upload.content,
+            config.currency,
+            has_mail=config.has_mail,
+            banks=config.banks,
+            choices=upload.choices,
+        )
+    except ListError as error:
+        return page(request, _PAGE, 400, **upload.context(error))
     query, verdicts = pb.PreviewUserImportRequest(members=[row.member for row in rows]), []
     try:
-        if query.ByteSize() > _LIST_BYTES_MAX or len(content) == 4 * _LIST_BYTES_MAX:
-            raise InvalidArgument("the file is too large: split it into files of 5,000 members")
         if rows or not errors:
             timeout_s = deadlines.slow_call_s
             found = await session.call(console, query, timeout_s)
             verdicts = [*found.verdicts]
     except InvalidArgument as error:
-        return page(request, _PAGE, 400, error=error.message)
+        return page(request, _PAGE, 400, error=error.message, **upload.context())
     errors |= {row.line: verdict.error for row, verdict in zip(rows, verdicts, strict=True) if verdict.error}
     if errors:
-        return page(request, _PAGE, 400, errors=sorted(errors.items()))
+        return page(request, _PAGE, 400, errors=[*errors.items()], **upload.context())
     packed = urlsafe_b64encode(zlib.compress(query.SerializeToString())).decode()
-    return page(request, _PAGE, summary=summarize_import(query.members, verdicts, currency), members=packed)
+    summary = summarize_import(query.members, verdicts, config.currency)
+    return page(request, _PAGE, 200, summary=summary, warnings=warnings, members=packed, **upload.context())
 
 
 @router.post("/order", dependencies=[requires_role_for(pb.ImportUsersRequest)])
@@ -67,7 +77,7 @@ async def import_members(request: Request, console: CurrentConsole, session: Cur
 
     with errors_in_form(request, "user_tasks_answer.html.j2"):
         try:
-            content = zlib.decompressobj().decompress(urlsafe_b64decode(packed), _LIST_BYTES_MAX)
+            content = zlib.decompressobj().decompress(urlsafe_b64decode(packed), _UNPACKED_BYTES_MAX)
             members = pb.PreviewUserImportRequest.FromString(content).members
         except (ValueError, zlib.error, DecodeError):
             raise InvalidArgument("the form is incomplete: upload the file again") from None

@@ -4,24 +4,26 @@ Each form is one call to the gateway, and therefore one proposal. The form conta
 sending it again completes the steps that are left.
 """
 
+import asyncio
 from typing import Annotated, Literal
 from uuid import uuid4
 
 from fastapi import APIRouter, Form, Request, Response
 from google.protobuf.json_format import MessageToJson, Parse, ParseError
 from pydantic import BaseModel, Field, SecretStr
-from starlette.datastructures import UploadFile
 
 from interbank import InvalidArgument, NotFound
 from interbank.deadlines import deadlines
+from interbank.lists.rows import ListError
 from interbank.v1 import access_pb2, account_pb2, payment_pb2
 from interbank.v1 import admin_pb2 as pb
-from nodes.spreadsheets.leavers_file import UnreadableList, read_leavers
+from nodes.spreadsheets.leavers_file import read_leavers
 from nodes.web.base.amounts import read_amount
 from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import load_page, page, receipt
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
+from nodes.web.staff.lists import read_list_form
 from nodes.web.staff.members.users import OWN_PASSWORD, UserName, find_user, read_merchant, read_user_name
 
 _Kind = Literal["stall", "cashier"]
@@ -171,20 +173,22 @@ async def ask_for_leavers(request: Request) -> Response:
 async def preview_leavers(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
     """Show the balances of the members in a pasted or uploaded list, in the form that lets them leave."""
     form = await request.form()
-    text, upload = str(form.get("text", "")), form.get("file")
-    content = await upload.read() if isinstance(upload, UploadFile) else b""
+    text, upload = str(form.get("text", "")), await read_list_form(form)
+    content, choices = upload if upload.content else (text.encode(), upload.choices._replace(encoding=""))
     try:
-        if content and text.strip():
+        if bool(upload.content) == bool(text.strip()):
             raise InvalidArgument("paste a list or choose a file, but not both")
-        query = pb.PreviewOffboardingRequest(leavers=read_leavers(content or text.encode()))
+        leavers, warnings = await asyncio.to_thread(read_leavers, content, choices)
+        query = pb.PreviewOffboardingRequest(leavers=leavers)
         timeout_s = deadlines.slow_call_s
         preview = await session.call(console, query, timeout_s)
-    except (InvalidArgument, UnreadableList) as error:
-        message = error.message if isinstance(error, InvalidArgument) else str(error)
-        return page(request, "user_tasks_leavers.html.j2", 400, text=text, error=message)
+    except ListError as error:
+        return page(request, "user_tasks_leavers.html.j2", 400, text=text, **upload.context(error))
+    except InvalidArgument as error:
+        return page(request, "user_tasks_leavers.html.j2", 400, text=text, error=error.message, **upload.context())
     order = pb.OffboardUsersRequest(leavers=[row.leaver for row in preview.rows if not row.obstacle])
     context = {"rows": preview.rows, "leavers": MessageToJson(order, indent=None), "key": uuid4().hex}
-    return page(request, "user_tasks_leavers.html.j2", 200, **context)
+    return page(request, "user_tasks_leavers.html.j2", 200, warnings=warnings, **context)
 
 
 @router.post("/_leave/order", dependencies=[requires_role_for(pb.OffboardUsersRequest)])

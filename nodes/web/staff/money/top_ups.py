@@ -1,4 +1,4 @@
-"""The Top-ups screen, on which an operator uploads bank statements or a CSV file, and sees what is unmatched.
+"""The Top-ups screen, on which an operator uploads bank statements or a list, and sees what is unmatched.
 
 The console stores no upload. The browser sends the file once for the preview, and again to confirm it, together
 with the digest of the request that the preview showed. If the file or the records have changed in between, the
@@ -16,6 +16,7 @@ from starlette.datastructures import FormData, UploadFile
 
 from interbank import InvalidArgument
 from interbank.deadlines import deadlines
+from interbank.lists.rows import ListError
 from interbank.names import payment_id_from_key
 from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1 import funding_pb2
@@ -32,6 +33,7 @@ from nodes.web.base.pages import page
 from nodes.web.base.problems import FormError
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
+from nodes.web.staff.lists import read_list_form
 
 
 class EntryKind(NamedTuple):
@@ -87,7 +89,7 @@ async def upload_statement(request: Request, console: CurrentConsole, session: C
 
 @router.post("/list", dependencies=[requires_role_for(funding_pb2.RunBatchRequest)])
 async def upload_list(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
-    """Preview a CSV file of deposits or withdrawals, or run it if the operator has confirmed that preview."""
+    """Preview a list of deposits or withdrawals, or run it if the operator has confirmed that preview."""
     with errors_in_form(request, "top_ups_answer.html.j2"):
         return await _run_batch(request, console, session)
 
@@ -152,13 +154,21 @@ async def _run_batch(request: Request, console: Console, session: Session) -> Re
     name, reason = (str(form.get(field, "")).strip() for field in ("name", "reason"))
     if not name:
         raise InvalidArgument("give the list a name")
-    (_, content), currency = (await _read_files(form))[0], console.config.currency
-    # Excel saves in this encoding unless it is told to use UTF-8, and the preview would reveal a wrong guess.
-    file = await asyncio.to_thread(
-        read_funding_file, content, kind, currency, reason, banks=console.config.banks, encoding="windows-1252"
-    )
+    upload, config = await read_list_form(form), console.config
+    try:
+        file = await asyncio.to_thread(
+            read_funding_file,
+            upload.content,
+            kind,
+            config.currency,
+            reason,
+            banks=config.banks,
+            choices=upload.choices,
+        )
+    except ListError as error:
+        return page(request, "top_ups_list.html.j2", 400, **upload.context(error))
     if file.errors:
-        return page(request, "top_ups_list.html.j2", 400, errors=file.errors)
+        return page(request, "top_ups_list.html.j2", 400, errors=file.errors, **upload.context())
     batch = funding_pb2.FundingBatch(kind=TransactionKind.ValueType(kind), key=payment_id_from_key(name))
     for row in file.rows:
         row.is_cash = "is_cash" in form
@@ -167,7 +177,7 @@ async def _run_batch(request: Request, console: Console, session: Session) -> Re
     preview = await session.call(console, query, timeout_s)
     results = preview.results
     if errors := [(result.row.line, result.error) for result in results if result.error]:
-        return page(request, "top_ups_list.html.j2", 400, errors=errors)
+        return page(request, "top_ups_list.html.j2", 400, errors=errors, **upload.context())
     order = funding_pb2.RunBatchRequest(batch=funding_pb2.FundingBatch(kind=batch.kind, key=batch.key))
     order.batch.rows.extend(result.row for result in results if result.row.amount_minor)
     order.whole_balance_accounts.extend(row.account for row in file.rows if not row.amount_minor)
@@ -180,4 +190,4 @@ async def _run_batch(request: Request, console: Console, session: Session) -> Re
         "warnings": [*file.warnings, *preview.warnings],
     }
     context |= {"is_done": is_done, "digest": digest_of(order), "is_outdated": "previewed" in form and not is_done}
-    return page(request, "top_ups_list.html.j2", 200, **context, **WORDS)
+    return page(request, "top_ups_list.html.j2", 200, **context, **upload.context(), **WORDS)

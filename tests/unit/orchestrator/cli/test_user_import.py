@@ -114,7 +114,7 @@ async def operator(tmp_path, monkeypatch):
 async def test_a_point_that_may_separate_thousands_is_refused_in_a_currency_with_three_decimals(operator):
     config = operator.folder / "cluster.yaml"
     config.write_text(config.read_text() + "currency: KWD\n")
-    result = await operator.run("name;bank;opening_balance\nfrank;HDFC;1,500\ngrace;HDFC;1.500\n")
+    result = await operator.run("name;bank;opening_balance\nfrank;HDFC;1\ngrace;HDFC;1.500\n")
     [error] = str(result.exception).splitlines()[1:]
     assert "line 3" in error
     assert not operator.links.exists()
@@ -129,7 +129,7 @@ async def test_a_file_with_errors_adds_nobody_and_each_error_has_its_line_number
         "c,HDFC,1,000",
         "d,HDFC",
         "e,ICICI,1",
-        "alice,HDFC,",
+        "alice,HDFC,2",
         "former,HDFC,",
     ]
     result = await operator.run("\n".join([MEMBERS, *bad]))
@@ -229,6 +229,17 @@ async def test_with_mail_only_the_members_without_an_address_need_a_links_file(o
     assert (report["skipped"], report["mailed"], [*operator.rows()]) == (["m1"], ["m3"], ["m2"])
     first = (await operator.gateway.users())["m1"]
     assert (first.language, first.mail_state) == ("de", admin_pb2.MAIL_STATE_QUEUED)
+
+
+async def test_the_next_list_may_repeat_a_member_without_her_balance_and_invites_her_at_a_new_address(operator):
+    operator.gateway.registry.has_mail, operator.ignored = True, []
+    header = "name,bank,opening_balance,email\n"
+    await operator.run(header + "m1,HDFC,5,\nm2,HDFC,5,\n")
+    for mailed in ["m2"], []:
+        report = json.loads((await operator.run(header + "m1,HDFC,,\nm2,HDFC,,b@x.org\n")).stdout)
+        assert (report["added"], report["mailed"], [*operator.rows()]) == ([], mailed, ["m1"])
+    users = await operator.gateway.users()
+    assert (users["m2"].accounts[0].opening_minor, users["m2"].mail_state) == (500, admin_pb2.MAIL_STATE_QUEUED)
 
 
 @pytest.mark.parametrize("email", ["anna@campus", "h.campus.example", "a@x.org b@x.org"])

@@ -40,6 +40,7 @@ FILES = {
     "member-phones.csv": b"name,bank,opening_balance,phone\nanna,UNI,8,none\n",
     "latin-members.csv": "name,bank,display_name\nanna,UNI,Müller\n".encode("cp1252"),
     "leavers.csv": b"ben\n",
+    "leaver-phones.csv": b"name,phone\nben,none\n",
     "latin-leavers.csv": "ben,DE02120300000000202051,Müller\n".encode("cp1252"),
     "may.xml": camt.file_of(camt.booking("2026-05-04", "12.34")),
     "password": b"seven green lanterns",
@@ -260,6 +261,7 @@ COMMANDS = {
         "names": ("", 'name: "anna"'),
         "--list": ("=--list leavers.csv --reason why --yes", 'name: "ben"'),
         "--encoding": ("=--list latin-leavers.csv --encoding windows-1252 --reason why --yes", '"Müller"'),
+        "--ignore-column": ("=--list leaver-phones.csv --ignore-column phone --reason why --yes", 'name: "ben"'),
     }),
 }  # fmt: skip
 MOVE_NO_MONEY = {

@@ -1,0 +1,89 @@
+"""Measures a workbook before python-calamine reads it, and finds what that library does not report.
+
+The library allocates every cell up to the last filled one, so a file of 5 kB could end the process. It also takes
+a formula without a value for an empty cell, and it tells nothing about the format of a number.
+"""
+
+import re
+from collections.abc import Mapping
+
+from interbank.lists.rows import HEAD_ROWS_MAX, ListError, name_cell, too_many_rows
+
+PERCENT, DATE, OTHER = "%", "date", "other"
+"""The kinds of number formats, apart from those such as ``00000``, which pad a number with zeros."""
+_BUILT_IN_FORMATS = {0: "", 1: "", 9: PERCENT, 10: PERCENT, 49: ""}
+_BUILT_IN_FORMATS |= dict.fromkeys([*range(27, 37), *range(50, 59), *range(71, 82)], DATE)  # of Asian languages
+
+
+class Survey:
+    """The size and the number formats of a workbook. Each method raises `ListError` once a limit is passed."""
+
+    def __init__(self, rows_max: int) -> None:
+        self.formats: dict[tuple[int, int], str] = {}
+        """The format of each number that is not shown in plain digits, by its row and its column."""
+        self._rows_max = rows_max
+        self._cells_left = 1_000_000 + 10 * rows_max
+        self._bytes_max = 16 * 2**20 + 1024 * rows_max
+        self._filled_rows = self._last_filled_row = self._height = self._width = 0
+
+    def check_size(self, unpacked_bytes: int) -> None:
+        """Check the size of the file's parts, or of its texts with all their repetitions."""
+        if unpacked_bytes > self._bytes_max:
+            raise ListError(
+                1,
+                f"the workbook unpacks to more than {self._bytes_max >> 20} MiB, which is too large for a list of"
+                f" at most {self._rows_max:,} rows: split it, or save it as CSV",
+            )
+
+    def start_sheet(self) -> None:
+        """Note that the following cells belong to another sheet."""
+        self._cells_left -= self._height * self._width
+        self._filled_rows = self._last_filled_row = self._height = self._width = 0
+
+    def add_cell(self, row: int, column: int, number_format: str = "", *, is_filled: bool = True) -> None:
+        """Note a cell that has a value, which may be a formula's empty text. Numbers are counted from 1."""
+        if row > self._height or column > self._width:
+            self._height, self._width = max(row, self._height), max(column, self._width)
+            if self._height * self._width > self._cells_left:
+                raise ListError(
+                    row,
+                    f"the sheet extends to the cell {name_cell(self._height, self._width)}, which is too far:"
+                    " delete the rows and columns outside the list",
+                )
+        if is_filled and row != self._last_filled_row:
+            self._last_filled_row = row
+            self._filled_rows += 1
+            if self._filled_rows > self._rows_max + HEAD_ROWS_MAX:
+                raise too_many_rows(row, self._rows_max)
+        if is_filled and number_format:
+            self.formats[row, column] = number_format
+
+
+def classify_format(format_id: int, codes: Mapping[int, str]) -> str:
+    """Return the entry in `Survey.formats` for one of Excel's formats. ``codes`` are those that a file defines."""
+    if (code := codes.get(format_id)) is None:
+        return _BUILT_IN_FORMATS.get(format_id, OTHER)
+    if code.lower() in ("general", "@", "#", "0"):
+        return ""
+    if re.fullmatch("0{2,40}", code):
+        return code
+    return PERCENT if "%" in code else OTHER
+
+
+def missing_value(row: int, column: int) -> ListError:
+    """Return the error for a formula that no spreadsheet has calculated."""
+    return ListError(
+        row,
+        f"the cell {name_cell(row, column)} has a formula without a stored value: open the workbook in a"
+        " spreadsheet, recalculate it, and save it",
+    )
+
+
+def password_needed() -> ListError:
+    """Return the error for an encrypted workbook."""
+    return ListError(1, "the workbook is protected by a password: save a copy without the password")
+
+
+def unknown_format() -> ListError:
+    """Return the error for a file that only begins like a workbook."""
+    return ListError(1, "the file is damaged, or is no .xlsx, .xls or .ods workbook: save it as one, or as CSV")

@@ -1,0 +1,96 @@
+"""Surveys an .xls file, which is a stream of records ([MS-XLS]) in a compound file ([MS-CFB])."""
+
+from collections.abc import Iterator, Sequence
+from struct import unpack, unpack_from
+
+from interbank.lists.survey import Survey, classify_format, password_needed, unknown_format
+
+_BEGIN, _PASSWORD, _FORMAT, _STYLE, _DIMENSIONS, _SEVERAL_NUMBERS = 0x809, 0x2F, 0x41E, 0xE0, 0x200, 0xBD
+_FORMULA, _NUMBERS, _OTHER_VALUES = 0x6, (0x203, 0x27E), (0xFD, 0x204, 0xD6, 0x205)
+_SHEET_CELLS_MAX = 65_536 * 257
+_LAST_SECTOR = 0xFFFFFFFA
+_SMALL_STREAM_BYTES, _SMALL_SECTOR_BYTES, _ENTRY_BYTES = 4096, 64, 128
+
+
+def survey_xls(content: bytes, survey: Survey) -> None:
+    """Pass the cells of all sheets to ``survey``."""
+    survey.check_size(len(content))
+    codes, formats = dict[int, str](), list[str]()
+    for kind, data in _records(_workbook_stream(content)):
+        if kind in _OTHER_VALUES:
+            row, column = unpack_from("<2H", data)
+            survey.add_cell(row + 1, column + 1)
+        elif kind in _NUMBERS or kind == _FORMULA:
+            row, column, style = unpack_from("<3H", data)
+            is_empty_text = kind == _FORMULA and data[6] == 3 and data[12:14] == b"\xff\xff"
+            survey.add_cell(row + 1, column + 1, formats[style], is_filled=not is_empty_text)
+        elif kind == _SEVERAL_NUMBERS:
+            row, first_column = unpack_from("<2H", data)
+            for column, offset in enumerate(range(4, len(data) - 2, 6), first_column):
+                survey.add_cell(row + 1, column + 1, formats[unpack_from("<H", data, offset)[0]])
+        elif kind == _FORMAT:
+            codes[unpack_from("<H", data)[0]] = data[5:].decode("utf-16-le" if data[4] & 1 else "latin-1")
+        elif kind == _STYLE:
+            formats.append(classify_format(unpack_from("<H", data, 2)[0], codes))
+        elif kind == _DIMENSIONS and len(data) == 14:  # The library reserves memory for what this record claims.
+            _, height, _, width = unpack_from("<2I2H", data)
+            if height * width > _SHEET_CELLS_MAX:
+                raise unknown_format()
+        elif kind == _BEGIN:
+            survey.start_sheet()
+        elif kind == _PASSWORD:
+            raise password_needed()
+
+
+def _records(stream: bytes) -> Iterator[tuple[int, bytes]]:
+    position = 0
+    while position + 4 <= len(stream):
+        kind, length = unpack_from("<2H", stream, position)
+        position += 4 + length
+        yield kind, stream[position - length : position]
+
+
+def _workbook_stream(content: bytes) -> bytes:
+    [shift] = unpack_from("<H", content, 30)
+    if shift not in (9, 12):
+        raise unknown_format()
+    size = 1 << shift
+    sectors = memoryview(content)[size:]
+    table_count, directory_start, _, _, small_table_start, _, next_index = unpack_from("<7I", content, 44)
+    if table_count * size > len(content):
+        raise unknown_format()
+
+    table_sectors = [*unpack_from("<109I", content, 76)]
+    while len(table_sectors) < table_count:
+        *more, next_index = _numbers(sectors[next_index * size :][:size])
+        table_sectors += more
+    table = _numbers(b"".join(sectors[index * size :][:size] for index in table_sectors[:table_count]))
+
+    directory = _follow(sectors, size, table, directory_start)
+    for offset in range(0, len(directory), _ENTRY_BYTES):
+        name = directory[offset : offset + 64].decode("utf-16-le", "replace").partition("\0")[0].lower()
+        start, length = unpack_from("<2I", directory, offset + 116)
+        if name == "encryptedpackage":  # an .xlsx file with a password
+            raise password_needed()
+        if name == "workbook" and length >= _SMALL_STREAM_BYTES:
+            return _follow(sectors, size, table, start)[:length]
+        if name == "workbook":
+            small_sectors = _follow(sectors, size, table, unpack_from("<I", directory, 116)[0])
+            small_table = _numbers(_follow(sectors, size, table, small_table_start))
+            return _follow(memoryview(small_sectors), _SMALL_SECTOR_BYTES, small_table, start)[:length]
+    raise unknown_format()
+
+
+def _numbers(data: bytes | memoryview) -> Sequence[int]:
+    return unpack(f"<{len(data) // 4}I", data)
+
+
+def _follow(sectors: memoryview, size: int, table: Sequence[int], index: int) -> bytes:
+    """Join the chain of sectors that begins at ``index``."""
+    chain: list[memoryview] = []
+    while index <= _LAST_SECTOR:
+        if len(chain) * size > len(sectors):  # a cycle
+            raise unknown_format()
+        chain.append(sectors[index * size :][:size])
+        index = table[index]
+    return b"".join(chain)

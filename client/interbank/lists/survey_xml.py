@@ -1,0 +1,231 @@
+"""Surveys an .xlsx or .ods file, which is a ZIP archive of XML documents."""
+
+import io
+from collections import Counter
+from collections.abc import Callable
+from functools import lru_cache
+from xml.parsers import expat
+from zipfile import ZipFile, ZipInfo
+
+from interbank.lists.survey import (
+    OTHER,
+    PERCENT,
+    Survey,
+    classify_format,
+    missing_value,
+    password_needed,
+    unknown_format,
+)
+
+_Attributes = dict[str, str]
+
+
+def survey_archive(content: bytes, survey: Survey) -> None:
+    """Pass the cells of all sheets to ``survey``."""
+    with ZipFile(io.BytesIO(content)) as archive:
+        survey.check_size(sum(part.file_size for part in archive.infolist()))
+        parts = {part.filename.lower().replace("\\", "/"): part for part in archive.infolist()}
+        manifest = parts.get("meta-inf/manifest.xml")
+        if manifest and b"encryption-data" in archive.read(manifest):
+            raise password_needed()
+        if "xl/workbook.xml" in parts:
+            _survey_xlsx(archive, parts, survey)
+        elif "content.xml" in parts:
+            sheets = _OdsSheets(survey)
+            _parse(archive, parts["content.xml"], sheets.start, sheets.end, sheets.add_text)
+        else:
+            raise unknown_format()
+
+
+def _parse(
+    archive: ZipFile,
+    part: ZipInfo | None,
+    start: Callable[[str, _Attributes], None],
+    end: Callable[[str], None] | None = None,
+    add_text: Callable[[str], None] | None = None,
+) -> None:
+    def refuse_doctype(*_: object) -> None:
+        raise unknown_format()
+
+    if part:
+        parser = expat.ParserCreate()
+        parser.buffer_text, parser.StartDoctypeDeclHandler = True, refuse_doctype
+        parser.StartElementHandler, parser.EndElementHandler, parser.CharacterDataHandler = start, end, add_text
+        with archive.open(part) as stream:
+            while chunk := stream.read(2**16):
+                parser.Parse(chunk)
+
+
+@lru_cache(maxsize=256)
+def _without_prefix(tag: str) -> str:
+    return tag.rpartition(":")[2]
+
+
+def _survey_xlsx(archive: ZipFile, parts: dict[str, ZipInfo], survey: Survey) -> None:
+    book = _XlsxBook()
+    _parse(archive, parts["xl/workbook.xml"], book.start)
+    _parse(archive, parts.get("xl/styles.xml"), book.start)
+    formats = {str(style): classify_format(it, book.format_codes) for style, it in enumerate(book.format_ids)}
+    for name, part in parts.items():
+        if "sheet" in name and name.endswith(".xml"):
+            sheet = _XlsxSheet(survey, book, formats)
+            _parse(archive, part, sheet.start, sheet.end, sheet.add_text)
+    _parse(archive, parts.get("xl/sharedstrings.xml"), book.start, add_text=book.add_shared_text)
+    survey.check_size(book.text_length)
+
+
+class _XlsxBook:
+    """What the sheets of an .xlsx file share."""
+
+    def __init__(self) -> None:
+        self.format_codes: dict[int, str] = {}
+        self.format_ids: list[int] = []
+        """The number format of each style."""
+        self.is_calculated = True
+        """Programs that cannot calculate store 0 as every formula's value, and ask for a calculation."""
+        self.text_uses = Counter[int]()
+        self.text_length = 0
+        self._section, self._text_index = "", -1
+
+    def start(self, tag: str, attributes: _Attributes) -> None:
+        match _without_prefix(tag):
+            case "si":
+                self._text_index += 1
+            case "numFmts" | "cellStyleXfs" | "cellXfs" | "dxfs" as section:
+                self._section = section
+            case "numFmt" if self._section == "numFmts":
+                self.format_codes[int(attributes["numFmtId"])] = attributes["formatCode"]
+            case "xf" if self._section == "cellXfs":
+                self.format_ids.append(int(attributes.get("numFmtId", 0)))
+            case "calcPr":
+                self.is_calculated = attributes.get("fullCalcOnLoad") not in ("1", "true")
+
+    def add_shared_text(self, text: str) -> None:
+        self.text_length += len(text) * self.text_uses[self._text_index]
+
+
+class _XlsxSheet:
+    def __init__(self, survey: Survey, book: _XlsxBook, formats: dict[str, str]) -> None:
+        survey.start_sheet()
+        self._survey, self._book, self._formats = survey, book, formats
+        self._row = self._column = 0
+        self._cell: _Attributes = {}
+        self._tag = self._value = ""
+        self._has_formula = self._has_value = False
+
+    def start(self, tag: str, attributes: _Attributes) -> None:
+        self._tag = tag = _without_prefix(tag)
+        if tag == "c":
+            self._cell, self._value, self._has_formula, self._has_value = attributes, "", False, False
+            if name := attributes.get("r"):
+                letters = name.rstrip("0123456789")
+                self._row, self._column = int(name[len(letters) :]), _column_number(letters)
+            else:
+                self._column += 1
+        elif tag in ("v", "is"):
+            self._has_value = True
+        elif tag == "row":
+            self._row, self._column = int(attributes.get("r", self._row + 1)), 0
+        elif tag == "f":
+            self._has_formula = True
+
+    def add_text(self, text: str) -> None:
+        if self._tag in ("v", "t"):
+            self._value += text
+
+    def end(self, tag: str) -> None:
+        self._tag = ""
+        if _without_prefix(tag) != "c":
+            return
+        kind, value = self._cell.get("t", "n"), self._value
+        if self._has_formula:
+            is_stored = bool(value) or (self._has_value and kind == "str")
+            if not is_stored or (value in ("", "0") and not self._book.is_calculated):
+                raise missing_value(self._row, self._column)
+        if self._has_value:
+            number_format = self._formats.get(self._cell.get("s", "0"), "") if kind == "n" else ""
+            self._survey.add_cell(self._row, self._column, number_format, is_filled=bool(value))
+            if kind == "s" and value:
+                self._book.text_uses[int(value)] += 1
+
+
+@lru_cache(maxsize=256)
+def _column_number(letters: str) -> int:
+    if not (letters.isascii() and letters.isalpha() and len(letters) <= 4):
+        raise unknown_format()
+    number = 0
+    for letter in letters.upper():
+        number = 26 * number + ord(letter) - ord("A") + 1
+    return number
+
+
+class _OdsSheets:
+    """An .ods file stores equal neighbours once, and stores each number together with the text that shows it."""
+
+    _CELLS = "table:table-cell", "table:covered-table-cell"
+
+    def __init__(self, survey: Survey) -> None:
+        self._survey = survey
+        self._rows = self._columns = range(1, 1)
+        self._cell: _Attributes = {}
+        self._filled: list[tuple[range, str, bool]] = []
+        self._shown, self._has_paragraph, self._is_in_comment = "", False, False
+        self._text_length = 0
+
+    def start(self, tag: str, attributes: _Attributes) -> None:
+        if tag in self._CELLS:
+            self._cell, self._shown, self._has_paragraph = attributes, "", False
+            self._columns = _following(self._columns, attributes.get("table:number-columns-repeated", "1"))
+        elif tag == "text:p":
+            self._has_paragraph = True
+        elif tag == "table:table-row":
+            self._rows = _following(self._rows, attributes.get("table:number-rows-repeated", "1"))
+            self._columns = range(1, 1)
+        elif tag == "text:s":
+            self._count_text(int(attributes.get("text:c", 1)))
+        elif tag == "office:annotation":
+            self._is_in_comment = True
+        elif tag == "table:table":
+            self._survey.start_sheet()
+            self._rows = range(1, 1)
+
+    def add_text(self, text: str) -> None:
+        if self._has_paragraph and not self._is_in_comment:
+            self._shown += text
+
+    def end(self, tag: str) -> None:
+        if tag in self._CELLS:
+            self._end_cell()
+            self._has_paragraph = False
+        elif tag == "office:annotation":
+            self._is_in_comment = self._has_paragraph = False
+        elif tag == "table:table-row" and self._filled:
+            for row in self._rows:
+                for columns, number_format, is_filled in self._filled:
+                    for column in columns:
+                        self._survey.add_cell(row, column, number_format, is_filled=is_filled)
+            self._filled.clear()
+
+    def _end_cell(self) -> None:
+        cell, shown = self._cell, self._shown.strip()
+        kind, value = cell.get("office:value-type"), cell.get("office:value")
+        if "table:formula" in cell and not (self._has_paragraph or any(name.endswith("value") for name in cell)):
+            raise missing_value(self._rows.start, self._columns.start)
+        if not (kind or value):
+            return
+        number_format = ""
+        if kind == "percentage":
+            number_format = PERCENT
+        elif value and shown not in ("", value):
+            number_format = "0" * len(shown) if shown.lstrip("0") == value else OTHER
+        self._survey.add_cell(self._rows[-1], self._columns[-1], is_filled=False)  # the far corner of a repetition
+        self._count_text(len(shown) + len(cell.get("office:string-value", "")))
+        self._filled.append((self._columns, number_format, bool(shown or value)))
+
+    def _count_text(self, length: int) -> None:
+        self._text_length += length * len(self._rows) * len(self._columns)
+        self._survey.check_size(self._text_length)
+
+
+def _following(previous: range, count: str) -> range:
+    return range(previous.stop, previous.stop + max(1, int(count)))
