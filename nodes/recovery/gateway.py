@@ -14,7 +14,9 @@ from datetime import UTC, tzinfo
 
 from msgspec import Struct, field
 
+from interbank.names import format_transaction_id
 from nodes.audit.checkpoint import AuditCheckpoint
+from nodes.core.closed_loop.batches import account_of
 from nodes.core.closed_loop.payout_evidence import day_of
 from nodes.core.history.hash_chain import ChainHead, HashChain, PeerCheckpoint
 from nodes.core.history.records import LogPosition, Recovery, encode_checkpoints
@@ -23,6 +25,8 @@ from nodes.core.models import Outcome
 from nodes.core.process_names import GATEWAY
 from nodes.core.users.registry import NO_LIMITS, DeclaredUser
 from nodes.core.validation import format_payment_id
+from nodes.gateway.services.cash.drawers import signed_minor
+from nodes.gateway.services.cash.rescued import scan_rescued
 from nodes.recovery.access import end_sessions
 from nodes.recovery.bank_transfers import mark_outdated_accounts, reopen_bank_transfers
 from nodes.recovery.copies import Copy
@@ -57,6 +61,16 @@ class GatewayRecovery(Struct, frozen=True, kw_only=True):
     ordered_at_us: int = field(default_factory=lambda: time.time_ns() // 1000)
 
 
+class RescuedFunding(Struct):
+    """A rescued deposit, or a withdrawal if ``amount_minor`` is negative, which may have been paid in cash."""
+
+    transaction_id: str
+    account: str
+    amount_minor: int
+    currency: str
+    at_us: int
+
+
 class GatewayRecoveryResult(Struct, kw_only=True):
     """The result of recovering the gateway."""
 
@@ -75,6 +89,8 @@ class GatewayRecoveryResult(Struct, kw_only=True):
     rescued: dict[str, int] = {}
     dropped: dict[str, int] = {}
     """``rescued`` and ``dropped`` count the later transactions that each bank had posted."""
+    rescued_funding: list[RescuedFunding] = []
+    """The rescued deposits and withdrawals that staff may have to mark as cash again, newest first."""
     unknown: list[str] = []
     """One line of text for each hold whose outcome is unknown, and so requires a heuristic decision."""
     cancelled: list[str] = []
@@ -216,6 +232,12 @@ async def complete_history(
     result.committed, result.declined = rescue.appended[Outcome.COMMITTED], rescue.appended[Outcome.DECLINED]
     result.rescued, result.dropped = dict(rescue.count(dropped=False)), dict(rescue.count(dropped=True))
     await reopen_bank_transfers(store)
+    async for decision in scan_rescued(store, witnesses.banks, position.head.last_sequence):
+        terms = decision.transaction
+        names = format_transaction_id(*terms.key), account_of(terms)
+        result.rescued_funding.append(
+            RescuedFunding(*names, signed_minor(terms), terms.currency, decision.decided_at_us)
+        )
     result.without_password = await end_sessions(store, order.actor)
     if result.losses or not heads.are_in_place:  # Nothing shows that a shipped copy of the log is complete.
         await record_truncation(store, store, order.ordered_at_us, result.ends_at_us, has_lost_log=True)

@@ -63,6 +63,7 @@ from nodes.storage.copy import current_totals
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.gateway_tables import (
     BANK_TRANSFER,
+    CASH_MARK,
     CHAINED,
     CORRECTION,
     PROPOSAL,
@@ -71,6 +72,7 @@ from nodes.storage.gateway_tables import (
     SIGNATURE,
     TRUNCATION,
     WEBHOOK_ENDPOINT,
+    save_rows,
     with_serial,
 )
 from nodes.storage.interface import Database, GatewayStore
@@ -125,6 +127,8 @@ class StepBack(Struct, kw_only=True):
     unsigned: list[str] = []
     """With ``known_until_us``, the periods whose signatures may have been in the lost part of that history."""
     payouts_in_doubt: list[Doubt] = []
+    undone_cash_marks: int = 0
+    """The number of rescued transactions whose mark as cash was set or removed later."""
     dropped_payout_runs: list[str] = []
     """The runs that were started later, and that nobody has downloaded."""
     unfinished_payout_runs: list[str] = []
@@ -514,6 +518,16 @@ async def _freeze_doubts(back: _Histories) -> None:
             result.repairs[repair] = others
 
 
+async def _take_cash_marks_back(back: _Histories, table: str) -> None:
+    await _keep_if_saved_in_time(back, table)
+    async for change in back.latest.tables.snapshot([table]):
+        timely = [
+            mark for mark in change.rows if mark.marked_at_us <= back.at_us and mark.sequence <= back.sequence
+        ]
+        back.result.undone_cash_marks += len(change.rows) - len(timely)
+        await back.store.commit(save_rows({table: timely}))
+
+
 async def _add_truncation(back: _Histories, _: str) -> None:
     await record_truncation(back.store, back.latest, back.order.ordered_at_us, back.result.ends_at_us)
 
@@ -549,6 +563,7 @@ TABLE_RULES: Mapping[str, Source | _Rule] = {
     SIGNATURE: _take_signatures_back,
     **dict.fromkeys((PAYOUT_DESTINATION, PAYOUT_RUN), _empty),  # The next rule fills them.
     PAYOUT: _take_payouts_back,
+    CASH_MARK: _take_cash_marks_back,
     TRUNCATION: _add_truncation,  # Only a recovery writes this table, so all of its rows are kept.
 }
 """How each table of the gateway goes back. The functions run after the last decision and the users are written.

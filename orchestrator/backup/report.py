@@ -9,7 +9,7 @@ from operator import attrgetter
 from interbank.money import format_money
 from nodes.bank_history.dropped import DroppedSummary
 from nodes.core.history.step_back import Repair
-from nodes.recovery.gateway import GatewayRecoveryResult
+from nodes.recovery.gateway import GatewayRecoveryResult, RescuedFunding
 from nodes.recovery.manifest import OUTBOX
 from nodes.recovery.payouts import Doubt
 from nodes.recovery.point_in_time import StepBack, format_time
@@ -26,6 +26,10 @@ _SIGN_AGAIN = "Once the records are complete, compare each with its printed page
 _UPLOAD_AGAIN = (
     "Download the statements {} from the real bank, in the same kind of export as before, and upload them again."
     " No transfer is credited twice."
+)
+_MARK_AGAIN = (
+    "Mark those that were paid in cash under Accounts > Rescued cash in the console, or with"
+    " `cluster account rescued` and `mark-cash`."
 )
 _RENEW = "`cluster user import FILE --renew --links NEW_FILE` for the members in a file"
 _REPAIRS = {
@@ -254,6 +258,7 @@ def _describe_step_back(back: StepBack) -> Iterator[str]:
         yield from (f"  {signature}" for signature in back.lost_signatures)
         yield f"  {_SIGN_AGAIN}"
     yield from _describe_unsigned(back.unsigned)
+    yield from _describe_cash_marks(back)
     yield from _describe_payouts(back)
     if back.unretired:
         yield f"warning: these banks were retired later, but return as members: {', '.join(back.unretired)}."
@@ -282,6 +287,12 @@ def _describe_unsigned(periods: Sequence[str]) -> Iterator[str]:
         yield "warning: these reconciliations are not signed. If staff had signed one, that signature is lost:"
         yield f"  {'; '.join(periods)}"
         yield f"  {_SIGN_AGAIN}"
+
+
+def _describe_cash_marks(back: StepBack) -> Iterator[str]:
+    if back.undone_cash_marks:
+        yield f"The later cash marks of {pluralize(back.undone_cash_marks, 'rescued transaction')} are undone."
+        yield f"  {_MARK_AGAIN}"
 
 
 def _describe_payouts(back: StepBack) -> Iterator[str]:
@@ -330,6 +341,7 @@ def _describe_history(history: GatewayRecoveryResult) -> Iterator[str]:
     yield from _describe_unsigned(history.unsigned)
     if history.committed:
         yield f"The banks' ledgers have added {pluralize(history.committed, 'later transaction')}."
+    yield from _describe_rescued_funding(history.rescued_funding)
     if names := history.without_password:
         yield f"The current passwords of {_first_names(names)} are lost: send links from `cluster user invite`."
     yield from (f"cancelled, although it may have been acknowledged: {payment}" for payment in history.cancelled)
@@ -342,6 +354,19 @@ def _describe_history(history: GatewayRecoveryResult) -> Iterator[str]:
             if is_settled
             else f"Window {number} has a settlement in doubt: resolve it, and then settle the window again."
         )
+
+
+def _describe_rescued_funding(rescued: Sequence[RescuedFunding]) -> Iterator[str]:
+    if not rescued:
+        return
+    yield "These deposits and withdrawals are rescued, but no ledger records whether they were paid in cash:"
+    for funding in rescued[:_NAMES_SHOWN]:
+        amount = _format_any_money(abs(funding.amount_minor), funding.currency)
+        moved = f"deposit of {amount} into" if funding.amount_minor > 0 else f"withdrawal of {amount} from"
+        yield f"  {moved} {funding.account}, at {format_time(funding.at_us)}: {funding.transaction_id}"
+    if len(rescued) > _NAMES_SHOWN:
+        yield f"  and {len(rescued) - _NAMES_SHOWN:,} more"
+    yield f"  {_MARK_AGAIN}"
 
 
 def _first_names(names: Collection[str]) -> str:

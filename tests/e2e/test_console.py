@@ -214,7 +214,7 @@ def test_the_other_screens_are_accessible_and_fit_a_phone(cluster, open_page, al
         "": links[1],
         "shop": "/account /account/statement /account/mandates /account/webhooks"
         f" /account/api-keys /payments/{paid}",
-        "eve": f"/payments /payments/{paid} /accounts /drawers /users /audit-log /chaos"
+        "eve": f"/payments /payments/{paid} /accounts /drawers /drawers/rescued /users /audit-log /chaos"
         " /reconciliation /reconciliation/members /payouts /payouts/evidence /payouts/new",
         "dave": f"/reversals/{paid} /accounts/bob@HDFC?verb=freeze"
         " /users/_new /users/_import/file /users/_leave/list /users/shop /users/shop?verb=invite",

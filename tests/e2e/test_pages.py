@@ -1698,11 +1698,11 @@ def test_the_office_and_two_devices_see_one_drawer_and_one_proposal_hands_it_in(
     )
     assert figures() == {"₹30.00"}
     page = dave.get("/accounts").follow("[href='/drawers']").follow(f"[href='/drawers/{account}']")
-    assert page.attribute("[name=amount]", "value") == "30.00"
+    assert not page.select("[name=amount][value]")
     waiting = page.form(account, amount="29", reason=HOSTILE).submit()
     client.pay(account, f"{newcomer}@ICICI", "5", "INR")
     assert {account, "₹30.00", "₹29.00", "-₹1.00", HOSTILE} <= set(accept(waiting))
-    assert page.form(account, reason="the same cash").submit().select(".notice.red")
+    assert page.form(account, amount="30", reason="the same cash").submit().select(".notice.red")
     assert figures() == {"₹6.00"}
 
     accept(dave.get(f"/drawers/{account}?resize=true").form("/float", amount="150", reason="fair").submit())
@@ -1711,8 +1711,11 @@ def test_the_office_and_two_devices_see_one_drawer_and_one_proposal_hands_it_in(
 
     cluster.alice.pay("alice@HDFC", account, "10", "INR")
     assert figures() == {"-₹4.00"}
-    accept(dave.get(f"/drawers/{account}").form(account, reason="payout").submit())
+    accept(
+        dave.get(f"/drawers/{account}").form(account, amount="3,50", writes_off="true", reason="payout").submit()
+    )
     assert figures() == {"₹0.00"}
+    assert "₹0.50" in dave.get(f"/drawers/{account}").texts(".last-hand-in")[0]
     with cluster.gateway.intercepting("ListDrawers", error=NotStarted("the gateway is unavailable")):
         assert not re.search(r"\d", drawer(phone))
 

@@ -27,7 +27,7 @@ from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 from interbank.v1 import payment_pb2 as interbank_dot_v1_dot_payment__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17interbank/v1/cash.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x1ainterbank/v1/payment.proto\"\xbb\x01\n\x06\x44rawer\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x10\n\x08\x63urrency\x18\x03 \x01(\t\x12\x13\n\x0b\x66loat_minor\x18\x04 \x01(\x03\x12\x15\n\rbalance_minor\x18\x05 \x01(\x03\x12\x12\n\ncash_minor\x18\x06 \x01(\x03\x12*\n\x0clast_hand_in\x18\x07 \x01(\x0b\x32\x14.interbank.v1.HandIn\x12\x14\n\x0cis_resizable\x18\x08 \x01(\x08\"\x80\x01\n\x06HandIn\x12\x16\n\x0etransaction_id\x18\x01 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x02 \x01(\x03\x12/\n\x0brecorded_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x17\n\x0fwrite_off_minor\x18\x04 \x01(\x03\"\"\n\x12ListDrawersRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"W\n\x13ListDrawersResponse\x12%\n\x07\x64rawers\x18\x01 \x03(\x0b\x32\x14.interbank.v1.Drawer\x12\x19\n\x11unavailable_banks\x18\x02 \x03(\t\"\x8d\x01\n\x11HandInCashRequest\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x02 \x01(\x03\x12\x13\n\x0bprevious_id\x18\x03 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x14\n\x06reason\x18\x05 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x17\n\x0fwrite_off_minor\x18\x06 \x01(\x03\"f\n\x12HandInCashResponse\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\x12(\n\twrite_off\x18\x02 \x01(\x0b\x32\x15.interbank.v1.Payment\"\x8b\x01\n\x12ResizeFloatRequest\x12\x12\n\npayment_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x63\x63ount\x18\x02 \x01(\t\x12\x16\n\x0eprevious_minor\x18\x03 \x01(\x03\x12\x13\n\x0b\x66loat_minor\x18\x04 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x14\n\x06reason\x18\x06 \x01(\tB\x04\xb0\xbb\x18\x01\"=\n\x13ResizeFloatResponse\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment2\xbb\x02\n\x0b\x43\x61shService\x12\x65\n\x0bListDrawers\x12 .interbank.v1.ListDrawersRequest\x1a!.interbank.v1.ListDrawersResponse\"\x11\x90\x02\x01\xaa\xbb\x18\n\n\x01\x02\x1a\x05\n\x03\x01\x02\x03\x12`\n\nHandInCash\x12\x1f.interbank.v1.HandInCashRequest\x1a .interbank.v1.HandInCashResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x12\x63\n\x0bResizeFloat\x12 .interbank.v1.ResizeFloatRequest\x1a!.interbank.v1.ResizeFloatResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17interbank/v1/cash.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x1ainterbank/v1/payment.proto\"\xbb\x01\n\x06\x44rawer\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x10\n\x08\x63urrency\x18\x03 \x01(\t\x12\x13\n\x0b\x66loat_minor\x18\x04 \x01(\x03\x12\x15\n\rbalance_minor\x18\x05 \x01(\x03\x12\x12\n\ncash_minor\x18\x06 \x01(\x03\x12*\n\x0clast_hand_in\x18\x07 \x01(\x0b\x32\x14.interbank.v1.HandIn\x12\x14\n\x0cis_resizable\x18\x08 \x01(\x08\"\x80\x01\n\x06HandIn\x12\x16\n\x0etransaction_id\x18\x01 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x02 \x01(\x03\x12/\n\x0brecorded_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x17\n\x0fwrite_off_minor\x18\x04 \x01(\x03\"\"\n\x12ListDrawersRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"W\n\x13ListDrawersResponse\x12%\n\x07\x64rawers\x18\x01 \x03(\x0b\x32\x14.interbank.v1.Drawer\x12\x19\n\x11unavailable_banks\x18\x02 \x03(\t\"\x8d\x01\n\x11HandInCashRequest\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x02 \x01(\x03\x12\x13\n\x0bprevious_id\x18\x03 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x04 \x01(\t\x12\x14\n\x06reason\x18\x05 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x17\n\x0fwrite_off_minor\x18\x06 \x01(\x03\"f\n\x12HandInCashResponse\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\x12(\n\twrite_off\x18\x02 \x01(\x0b\x32\x15.interbank.v1.Payment\"\x8b\x01\n\x12ResizeFloatRequest\x12\x12\n\npayment_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x63\x63ount\x18\x02 \x01(\t\x12\x16\n\x0eprevious_minor\x18\x03 \x01(\x03\x12\x13\n\x0b\x66loat_minor\x18\x04 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x05 \x01(\t\x12\x14\n\x06reason\x18\x06 \x01(\tB\x04\xb0\xbb\x18\x01\"=\n\x13ResizeFloatResponse\x12&\n\x07payment\x18\x01 \x01(\x0b\x32\x15.interbank.v1.Payment\"\xce\x01\n\x12RescuedTransaction\x12\x16\n\x0etransaction_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x63\x63ount\x18\x02 \x01(\t\x12\x12\n\x04name\x18\x03 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x14\n\x0c\x61mount_minor\x18\x04 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x05 \x01(\t\x12/\n\x0brecorded_at\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07is_cash\x18\x07 \x01(\x08\x12\x11\n\tmarked_by\x18\x08 \x01(\t\"(\n\x12ListRescuedRequest\x12\x12\n\npage_token\x18\x01 \x01(\t\"f\n\x13ListRescuedResponse\x12\x36\n\x0ctransactions\x18\x01 \x03(\x0b\x32 .interbank.v1.RescuedTransaction\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"`\n\x0fMarkCashRequest\x12\x17\n\x0ftransaction_ids\x18\x01 \x03(\t\x12\x0f\n\x07is_cash\x18\x02 \x01(\x08\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x14\n\x06reason\x18\x04 \x01(\tB\x04\xb0\xbb\x18\x01\"J\n\x10MarkCashResponse\x12\x36\n\x0ctransactions\x18\x01 \x03(\x0b\x32 .interbank.v1.RescuedTransaction2\xfd\x03\n\x0b\x43\x61shService\x12\x65\n\x0bListDrawers\x12 .interbank.v1.ListDrawersRequest\x1a!.interbank.v1.ListDrawersResponse\"\x11\x90\x02\x01\xaa\xbb\x18\n\n\x01\x02\x1a\x05\n\x03\x01\x02\x03\x12`\n\nHandInCash\x12\x1f.interbank.v1.HandInCashRequest\x1a .interbank.v1.HandInCashResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x12\x63\n\x0bResizeFloat\x12 .interbank.v1.ResizeFloatRequest\x1a!.interbank.v1.ResizeFloatResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x12\x64\n\x0bListRescued\x12 .interbank.v1.ListRescuedRequest\x1a!.interbank.v1.ListRescuedResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12Z\n\x08MarkCash\x12\x1d.interbank.v1.MarkCashRequest\x1a\x1e.interbank.v1.MarkCashResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,12 +39,20 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_HANDINCASHREQUEST'].fields_by_name['reason']._serialized_options = b'\260\273\030\001'
   _globals['_RESIZEFLOATREQUEST'].fields_by_name['reason']._loaded_options = None
   _globals['_RESIZEFLOATREQUEST'].fields_by_name['reason']._serialized_options = b'\260\273\030\001'
+  _globals['_RESCUEDTRANSACTION'].fields_by_name['name']._loaded_options = None
+  _globals['_RESCUEDTRANSACTION'].fields_by_name['name']._serialized_options = b'\260\273\030\001'
+  _globals['_MARKCASHREQUEST'].fields_by_name['reason']._loaded_options = None
+  _globals['_MARKCASHREQUEST'].fields_by_name['reason']._serialized_options = b'\260\273\030\001'
   _globals['_CASHSERVICE'].methods_by_name['ListDrawers']._loaded_options = None
   _globals['_CASHSERVICE'].methods_by_name['ListDrawers']._serialized_options = b'\220\002\001\252\273\030\n\n\001\002\032\005\n\003\001\002\003'
   _globals['_CASHSERVICE'].methods_by_name['HandInCash']._loaded_options = None
   _globals['_CASHSERVICE'].methods_by_name['HandInCash']._serialized_options = b'\220\002\002\252\273\030\010\n\001\002\032\003\n\001\002'
   _globals['_CASHSERVICE'].methods_by_name['ResizeFloat']._loaded_options = None
   _globals['_CASHSERVICE'].methods_by_name['ResizeFloat']._serialized_options = b'\220\002\002\252\273\030\010\n\001\002\032\003\n\001\002'
+  _globals['_CASHSERVICE'].methods_by_name['ListRescued']._loaded_options = None
+  _globals['_CASHSERVICE'].methods_by_name['ListRescued']._serialized_options = b'\220\002\001\252\273\030\t\n\001\002\032\004\n\002\002\003'
+  _globals['_CASHSERVICE'].methods_by_name['MarkCash']._loaded_options = None
+  _globals['_CASHSERVICE'].methods_by_name['MarkCash']._serialized_options = b'\220\002\002\252\273\030\010\n\001\002\032\003\n\001\002'
   _globals['_DRAWER']._serialized_start=130
   _globals['_DRAWER']._serialized_end=317
   _globals['_HANDIN']._serialized_start=320
@@ -61,6 +69,16 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RESIZEFLOATREQUEST']._serialized_end=963
   _globals['_RESIZEFLOATRESPONSE']._serialized_start=965
   _globals['_RESIZEFLOATRESPONSE']._serialized_end=1026
-  _globals['_CASHSERVICE']._serialized_start=1029
-  _globals['_CASHSERVICE']._serialized_end=1344
+  _globals['_RESCUEDTRANSACTION']._serialized_start=1029
+  _globals['_RESCUEDTRANSACTION']._serialized_end=1235
+  _globals['_LISTRESCUEDREQUEST']._serialized_start=1237
+  _globals['_LISTRESCUEDREQUEST']._serialized_end=1277
+  _globals['_LISTRESCUEDRESPONSE']._serialized_start=1279
+  _globals['_LISTRESCUEDRESPONSE']._serialized_end=1381
+  _globals['_MARKCASHREQUEST']._serialized_start=1383
+  _globals['_MARKCASHREQUEST']._serialized_end=1479
+  _globals['_MARKCASHRESPONSE']._serialized_start=1481
+  _globals['_MARKCASHRESPONSE']._serialized_end=1555
+  _globals['_CASHSERVICE']._serialized_start=1558
+  _globals['_CASHSERVICE']._serialized_end=2067
 # @@protoc_insertion_point(module_scope)

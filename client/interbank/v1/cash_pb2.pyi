@@ -286,3 +286,151 @@ class ResizeFloatResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["payment", b"payment"]) -> None: ...
 
 Global___ResizeFloatResponse: typing_extensions.TypeAlias = ResizeFloatResponse
+
+@typing.final
+class RescuedTransaction(google.protobuf.message.Message):
+    """A deposit or a withdrawal that a recovery has rescued from a bank's ledger."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TRANSACTION_ID_FIELD_NUMBER: builtins.int
+    ACCOUNT_FIELD_NUMBER: builtins.int
+    NAME_FIELD_NUMBER: builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+    CURRENCY_FIELD_NUMBER: builtins.int
+    RECORDED_AT_FIELD_NUMBER: builtins.int
+    IS_CASH_FIELD_NUMBER: builtins.int
+    MARKED_BY_FIELD_NUMBER: builtins.int
+    transaction_id: builtins.str
+    """The ID of the transaction."""
+    account: builtins.str
+    """The account, written `user@BANK`."""
+    name: builtins.str
+    """The merchant name or the display name of the account's owner, if there is one."""
+    amount_minor: builtins.int
+    """The amount, in minor units. It is negative for a withdrawal."""
+    currency: builtins.str
+    """The ISO 4217 code of the currency."""
+    is_cash: builtins.bool
+    """True if staff have marked it as paid in cash."""
+    marked_by: builtins.str
+    """The person who has last set or removed the mark, if anybody has."""
+    @property
+    def recorded_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """When the bank posted the transaction."""
+
+    def __init__(
+        self,
+        *,
+        transaction_id: builtins.str = ...,
+        account: builtins.str = ...,
+        name: builtins.str = ...,
+        amount_minor: builtins.int = ...,
+        currency: builtins.str = ...,
+        recorded_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        is_cash: builtins.bool = ...,
+        marked_by: builtins.str = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["recorded_at", b"recorded_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "currency", b"currency", "is_cash", b"is_cash", "marked_by", b"marked_by", "name", b"name", "recorded_at", b"recorded_at", "transaction_id", b"transaction_id"]) -> None: ...
+
+Global___RescuedTransaction: typing_extensions.TypeAlias = RescuedTransaction
+
+@typing.final
+class ListRescuedRequest(google.protobuf.message.Message):
+    """The request message of `ListRescued`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    page_token: builtins.str
+    """The `next_page_token` of the previous page. Leave it empty to request the first page."""
+    def _unary_response(self) -> ListRescuedResponse: ...
+    def _paged_response(self) -> ListRescuedResponse: ...
+    def __init__(
+        self,
+        *,
+        page_token: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["page_token", b"page_token"]) -> None: ...
+
+Global___ListRescuedRequest: typing_extensions.TypeAlias = ListRescuedRequest
+
+@typing.final
+class ListRescuedResponse(google.protobuf.message.Message):
+    """The response message of `ListRescued`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TRANSACTIONS_FIELD_NUMBER: builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    next_page_token: builtins.str
+    """The value to pass as `page_token` to request the next page. It is empty on the last page."""
+    @property
+    def transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___RescuedTransaction]:
+        """Up to 200 transactions. A page may be short, or even empty, without being the last."""
+
+    def __init__(
+        self,
+        *,
+        transactions: collections.abc.Iterable[Global___RescuedTransaction] | None = ...,
+        next_page_token: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "transactions", b"transactions"]) -> None: ...
+
+Global___ListRescuedResponse: typing_extensions.TypeAlias = ListRescuedResponse
+
+@typing.final
+class MarkCashRequest(google.protobuf.message.Message):
+    """The request message of `MarkCash`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TRANSACTION_IDS_FIELD_NUMBER: builtins.int
+    IS_CASH_FIELD_NUMBER: builtins.int
+    ACTOR_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    is_cash: builtins.bool
+    """True to mark them as paid in cash, and false to remove that mark."""
+    actor: builtins.str
+    """The user name of the person who makes this change. It is required with the operator's certificate. In a call
+    with a session token, it is ignored and the token's user is recorded instead.
+    """
+    reason: builtins.str
+    """The reason for the change, for the audit log: up to 140 characters on one line. Required."""
+    @property
+    def transaction_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The IDs of 1 to 200 rescued transactions."""
+
+    def _unary_response(self) -> MarkCashResponse: ...
+    def __init__(
+        self,
+        *,
+        transaction_ids: collections.abc.Iterable[builtins.str] | None = ...,
+        is_cash: builtins.bool = ...,
+        actor: builtins.str = ...,
+        reason: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "is_cash", b"is_cash", "reason", b"reason", "transaction_ids", b"transaction_ids"]) -> None: ...
+
+Global___MarkCashRequest: typing_extensions.TypeAlias = MarkCashRequest
+
+@typing.final
+class MarkCashResponse(google.protobuf.message.Message):
+    """The response message of `MarkCash`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TRANSACTIONS_FIELD_NUMBER: builtins.int
+    @property
+    def transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___RescuedTransaction]:
+        """The transactions, with their present marks."""
+
+    def __init__(
+        self,
+        *,
+        transactions: collections.abc.Iterable[Global___RescuedTransaction] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["transactions", b"transactions"]) -> None: ...
+
+Global___MarkCashResponse: typing_extensions.TypeAlias = MarkCashResponse

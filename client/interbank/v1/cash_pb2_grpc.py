@@ -53,6 +53,16 @@ class CashServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_cash__pb2.ResizeFloatRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_cash__pb2.ResizeFloatResponse.FromString,
                 _registered_method=True)
+        self.ListRescued = channel.unary_unary(
+                '/interbank.v1.CashService/ListRescued',
+                request_serializer=interbank_dot_v1_dot_cash__pb2.ListRescuedRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_cash__pb2.ListRescuedResponse.FromString,
+                _registered_method=True)
+        self.MarkCash = channel.unary_unary(
+                '/interbank.v1.CashService/MarkCash',
+                request_serializer=interbank_dot_v1_dot_cash__pb2.MarkCashRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_cash__pb2.MarkCashResponse.FromString,
+                _registered_method=True)
 
 
 class CashServiceServicer(object):
@@ -106,6 +116,33 @@ class CashServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListRescued(self, request, context):
+        """Returns a page of the deposits and withdrawals that a recovery has rescued from a bank's ledger, newest first.
+        A ledger does not record whether they were paid in cash. The list omits those of cashiers, those of payouts, and
+        those that credit a recorded bank transfer.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: `page_token` is invalid.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def MarkCash(self, request, context):
+        """Marks rescued deposits and withdrawals as paid in cash, or removes that mark. No money moves. The
+        reconciliation counts a mark from the time of its transaction.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: a field is invalid.
+        - `NOT_FOUND`: `ListRescued` does not list one of the transactions, so none was marked.
+        - `FAILED_PRECONDITION`: the change is waiting for a second operator (see `ProposalService`).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_CashServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -123,6 +160,16 @@ def add_CashServiceServicer_to_server(servicer, server):
                     servicer.ResizeFloat,
                     request_deserializer=interbank_dot_v1_dot_cash__pb2.ResizeFloatRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_cash__pb2.ResizeFloatResponse.SerializeToString,
+            ),
+            'ListRescued': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListRescued,
+                    request_deserializer=interbank_dot_v1_dot_cash__pb2.ListRescuedRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_cash__pb2.ListRescuedResponse.SerializeToString,
+            ),
+            'MarkCash': grpc.unary_unary_rpc_method_handler(
+                    servicer.MarkCash,
+                    request_deserializer=interbank_dot_v1_dot_cash__pb2.MarkCashRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_cash__pb2.MarkCashResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -210,6 +257,60 @@ class CashService(object):
             '/interbank.v1.CashService/ResizeFloat',
             interbank_dot_v1_dot_cash__pb2.ResizeFloatRequest.SerializeToString,
             interbank_dot_v1_dot_cash__pb2.ResizeFloatResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListRescued(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.CashService/ListRescued',
+            interbank_dot_v1_dot_cash__pb2.ListRescuedRequest.SerializeToString,
+            interbank_dot_v1_dot_cash__pb2.ListRescuedResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MarkCash(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.CashService/MarkCash',
+            interbank_dot_v1_dot_cash__pb2.MarkCashRequest.SerializeToString,
+            interbank_dot_v1_dot_cash__pb2.MarkCashResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -73,7 +73,39 @@ _CashServiceResizeFloatType = typing_extensions.TypeVar(
     ],
 )
 
-class CashServiceStub(typing.Generic[_CashServiceListDrawersType, _CashServiceHandInCashType, _CashServiceResizeFloatType]):
+_CashServiceListRescuedType = typing_extensions.TypeVar(
+    '_CashServiceListRescuedType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.cash_pb2.ListRescuedRequest,
+        interbank.v1.cash_pb2.ListRescuedResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.cash_pb2.ListRescuedRequest,
+        interbank.v1.cash_pb2.ListRescuedResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.cash_pb2.ListRescuedRequest,
+        interbank.v1.cash_pb2.ListRescuedResponse,
+    ],
+)
+
+_CashServiceMarkCashType = typing_extensions.TypeVar(
+    '_CashServiceMarkCashType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.cash_pb2.MarkCashRequest,
+        interbank.v1.cash_pb2.MarkCashResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.cash_pb2.MarkCashRequest,
+        interbank.v1.cash_pb2.MarkCashResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.cash_pb2.MarkCashRequest,
+        interbank.v1.cash_pb2.MarkCashResponse,
+    ],
+)
+
+class CashServiceStub(typing.Generic[_CashServiceListDrawersType, _CashServiceHandInCashType, _CashServiceResizeFloatType, _CashServiceListRescuedType, _CashServiceMarkCashType]):
     """Shows the cashiers' drawers, and records the cash that they hand in. The gateway serves it.
 
     A cashier tops up members from her balance, so the cash in her drawer is the size of her float minus that
@@ -94,6 +126,14 @@ class CashServiceStub(typing.Generic[_CashServiceListDrawersType, _CashServiceHa
             interbank.v1.cash_pb2.ResizeFloatRequest,
             interbank.v1.cash_pb2.ResizeFloatResponse,
         ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.cash_pb2.ListRescuedRequest,
+            interbank.v1.cash_pb2.ListRescuedResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.cash_pb2.MarkCashRequest,
+            interbank.v1.cash_pb2.MarkCashResponse,
+        ],
     ], channel: grpc.Channel) -> None: ...
 
     @typing.overload
@@ -109,6 +149,14 @@ class CashServiceStub(typing.Generic[_CashServiceListDrawersType, _CashServiceHa
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.cash_pb2.ResizeFloatRequest,
             interbank.v1.cash_pb2.ResizeFloatResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.cash_pb2.ListRescuedRequest,
+            interbank.v1.cash_pb2.ListRescuedResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.cash_pb2.MarkCashRequest,
+            interbank.v1.cash_pb2.MarkCashResponse,
         ],
     ], channel: grpc.aio.Channel) -> None: ...
 
@@ -147,6 +195,27 @@ class CashServiceStub(typing.Generic[_CashServiceListDrawersType, _CashServiceHa
     - `UNAVAILABLE`, `ABORTED`: the money may have moved without the size. Retry with the same request.
     """
 
+    ListRescued: _CashServiceListRescuedType
+    """Returns a page of the deposits and withdrawals that a recovery has rescued from a bank's ledger, newest first.
+    A ledger does not record whether they were paid in cash. The list omits those of cashiers, those of payouts, and
+    those that credit a recorded bank transfer.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: `page_token` is invalid.
+    """
+
+    MarkCash: _CashServiceMarkCashType
+    """Marks rescued deposits and withdrawals as paid in cash, or removes that mark. No money moves. The
+    reconciliation counts a mark from the time of its transaction.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a field is invalid.
+    - `NOT_FOUND`: `ListRescued` does not list one of the transactions, so none was marked.
+    - `FAILED_PRECONDITION`: the change is waiting for a second operator (see `ProposalService`).
+    """
+
 CashServiceAsyncStub: typing_extensions.TypeAlias = CashServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.cash_pb2.ListDrawersRequest,
@@ -159,6 +228,14 @@ CashServiceAsyncStub: typing_extensions.TypeAlias = CashServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.cash_pb2.ResizeFloatRequest,
         interbank.v1.cash_pb2.ResizeFloatResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.cash_pb2.ListRescuedRequest,
+        interbank.v1.cash_pb2.ListRescuedResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.cash_pb2.MarkCashRequest,
+        interbank.v1.cash_pb2.MarkCashResponse,
     ],
 ]
 
@@ -217,6 +294,37 @@ class CashServiceServicer(metaclass=abc.ABCMeta):
         - `FAILED_PRECONDITION`: the size is no longer `previous_minor`, the account is not the cashier's first, or the
           change is waiting for a second operator (see `ProposalService`).
         - `UNAVAILABLE`, `ABORTED`: the money may have moved without the size. Retry with the same request.
+        """
+
+    @abc.abstractmethod
+    def ListRescued(
+        self,
+        request: interbank.v1.cash_pb2.ListRescuedRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.cash_pb2.ListRescuedResponse, collections.abc.Awaitable[interbank.v1.cash_pb2.ListRescuedResponse]]:
+        """Returns a page of the deposits and withdrawals that a recovery has rescued from a bank's ledger, newest first.
+        A ledger does not record whether they were paid in cash. The list omits those of cashiers, those of payouts, and
+        those that credit a recorded bank transfer.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: `page_token` is invalid.
+        """
+
+    @abc.abstractmethod
+    def MarkCash(
+        self,
+        request: interbank.v1.cash_pb2.MarkCashRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.cash_pb2.MarkCashResponse, collections.abc.Awaitable[interbank.v1.cash_pb2.MarkCashResponse]]:
+        """Marks rescued deposits and withdrawals as paid in cash, or removes that mark. No money moves. The
+        reconciliation counts a mark from the time of its transaction.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: a field is invalid.
+        - `NOT_FOUND`: `ListRescued` does not list one of the transactions, so none was marked.
+        - `FAILED_PRECONDITION`: the change is waiting for a second operator (see `ProposalService`).
         """
 
 def add_CashServiceServicer_to_server(servicer: CashServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

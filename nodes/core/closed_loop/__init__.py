@@ -4,5 +4,6 @@
 - Those transfers arrive on `statements`, each of which must continue the `real_account`.
 - Balances return to their owners as `payouts`, in runs whose content `payout_plans` decides.
 - The `reconciliation` compares what is held with what is owed, which includes the `bank_debts`.
+- Cash that is missing from a drawer leaves it by `write_offs`, and `cash_marks` restore what a recovery forgets.
 - `figures` defines sales, top-ups and members, and `short_references` are the six digits on a receipt.
 """

@@ -19,6 +19,7 @@ from nodes.web.staff.money import (
     payout_evidence,
     payouts,
     reconciliation,
+    rescued,
     reversals,
     settlement,
     top_ups,
@@ -36,6 +37,7 @@ _STAFF_SCREENS = Screens(
             overview,
             chaos,
             accounts,
+            rescued,  # before the route of a drawer's account
             drawers,
             users,
             top_ups,

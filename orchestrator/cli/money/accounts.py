@@ -24,6 +24,7 @@ from nodes.core.models import BY_OPERATOR, Kind, Reason
 from nodes.presentation.declines import explain_decline
 from orchestrator.cli.money.bank_statements import deposit_statement
 from orchestrator.cli.money.funding_files import cash_option, deposit_file, withdraw_file
+from orchestrator.cli.money.rescued import mark_cash, rescued
 from orchestrator.cli.options import Group, by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
@@ -47,6 +48,8 @@ def account() -> None:
 account.add_command(deposit_file)
 account.add_command(deposit_statement)
 account.add_command(withdraw_file)
+account.add_command(rescued)
+account.add_command(mark_cash)
 
 
 @account.command("ls")

@@ -613,7 +613,7 @@ class FuzzCluster:
         checkout_pb2_grpc.add_CheckoutServiceServicer_to_server(checkout, services)
         accounts = AccountService(self.gateway, submitter)
         account_pb2_grpc.add_AccountServiceServicer_to_server(accounts, services)
-        cash = CashService(self.gateway, self.access, submitter)
+        cash = CashService(self.gateway, audit_log, self.access, submitter)
         cash_pb2_grpc.add_CashServiceServicer_to_server(cash, services)
         funding = FundingService(self.gateway, submitter, "INR")
         funding_pb2_grpc.add_FundingServiceServicer_to_server(funding, services)

@@ -22,7 +22,7 @@ from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 import nodes.gateway.main  # noqa: F401 - it registers the descriptors of all services
 from interbank.api_key_format import api_key_id
 from interbank.deadlines import deadlines
-from interbank.names import PeerKind
+from interbank.names import PeerKind, format_transaction_id
 from interbank.v1 import checkout_pb2, feed_pb2, payment_pb2, replica_pb2
 from interbank.v1.feed_pb2_grpc import FeedServiceStub
 from nodes.core.roles import Role
@@ -81,6 +81,9 @@ CHANGE_ACCOUNT = "AccountService/ChangeAccount"
 OPERATOR_CHANGES = {
     CHANGE_ACCOUNT: [{"payment_id": str(uuid4()), "memo": "why", **_DEPOSIT}],
     "CashService/HandInCash": [{"account": "bob@HDFC", "amount_minor": 5, "reason": "why"}],
+    "CashService/MarkCash": [
+        {"transaction_ids": [format_transaction_id(bytes(16), "@operator")], "reason": "why"}
+    ],
     "CashService/ResizeFloat": [
         {"payment_id": str(uuid4()), "account": "bob@HDFC", "float_minor": 5, "reason": "why"}
     ],

@@ -74,7 +74,7 @@ class Desk:
         self.services = [
             gateway.admin,
             AccountService(gateway.engine, gateway.submitter),
-            CashService(gateway.engine, gateway.access, gateway.submitter),
+            CashService(gateway.engine, gateway.audit, gateway.access, gateway.submitter),
             FundingService(gateway.engine, gateway.submitter, "INR"),
             ApiKeyService(gateway.engine, gateway.access),
             SettlementService(gateway.engine, gateway.audit, gateway.submitter),

@@ -1,9 +1,14 @@
 """Banks with real ledgers for a gateway without a network, for tests of many deposits or withdrawals."""
 
+from uuid import uuid4
+
 from interbank.blocking import run_without_loop
+from interbank.names import format_transaction_id
 from interbank.v1 import bank_pb2
 from nodes.bank import batch as bank_batch
 from nodes.bank.engine import snapshot_to_proto
+from nodes.common.clock import clock
+from nodes.core.models import BY_OPERATOR, LOST_MEMO, THE_BANK, Consent, Kind, Transaction
 from nodes.gateway.banks.handshake import Challenge
 from nodes.storage import database_at
 from nodes.wire.codec import votes_to_proto
@@ -118,3 +123,12 @@ async def start_with_banks(gateway, folder):
     for bank in banks.values():
         await bank.connect(gateway)
     return banks
+
+
+async def rescue_funding(gateway, amount_minor, payment_id=b"", memo=LOST_MEMO):
+    """Commit a deposit into bob@HDFC, or a withdrawal, as a recovery would record it. Return its ID."""
+    kind, parties = (Kind.DEPOSIT, (THE_BANK, "bob")) if amount_minor > 0 else (Kind.WITHDRAWAL, ("bob", THE_BANK))
+    terms = parties[0], "HDFC", parties[1], "HDFC", abs(amount_minor), "INR", memo, kind
+    transaction = Transaction(payment_id or uuid4().bytes, *terms, other_initiator=BY_OPERATOR)
+    assert (await gateway.engine.pay(transaction, Consent("", b"", clock.now_us()))).decision.is_committed
+    return format_transaction_id(*transaction.key)

@@ -1,1 +1,1 @@
-"""The cashiers' `floats`, `drawers` and `hand_ins`, and the `service` with which the office records cash."""
+"""The cashiers' `floats`, `drawers` and `hand_ins`, the `rescued` cash, and the office's `service`."""

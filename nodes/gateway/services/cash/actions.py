@@ -1,5 +1,6 @@
-"""The operator's actions on a cashier's drawer and float (`nodes.gateway.services.proposals.action`)."""
+"""The operator's actions on drawers, floats and rescued cash (`nodes.gateway.services.proposals.action`)."""
 
+from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 
@@ -11,11 +12,12 @@ from nodes.core.models import Transaction
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.cash import drawers, hand_ins
+from nodes.gateway.services.cash import drawers, hand_ins, rescued
 from nodes.gateway.services.payments.operator_orders import judge_order, name_account
-from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
+from nodes.gateway.services.proposals.action import DONE, Action, Description, Detail, Outcome, Scope, warn
 from nodes.gateway.services.proposals.premises import Premises
 from nodes.presentation.declines import explain_decline
+from nodes.rpc.errors import NotFound
 
 
 async def _describe_hand_in(request: pb.HandInCashRequest, scope: Scope) -> Description:
@@ -125,4 +127,38 @@ RESIZE_FLOAT = Action(
     effect=attrgetter("previous_minor", "float_minor"),
     is_repeat=_is_resized,
     judge=judge_order,
+)
+
+
+async def _load_marked(request: pb.MarkCashRequest, engine: PaymentEngine) -> list[pb.RescuedTransaction]:
+    return await rescued.describe(engine, await rescued.load_chosen(engine, request))
+
+
+async def _describe_marks(request: pb.MarkCashRequest, scope: Scope) -> Description:
+    transactions, details, change_minor = await _load_marked(request, scope.engine), list[Detail](), 0
+    money = partial(format_money, currency=scope.access.currency)
+    for it in transactions:
+        time = it.recorded_at.ToDatetime(scope.engine.coordinator.time_zone)
+        text = f"{money(abs(it.amount_minor))}, {it.account}, {time:%Y-%m-%d %H:%M}, {it.transaction_id}"
+        details.append(("Deposit" if it.amount_minor > 0 else "Withdrawal", text))
+        change_minor += it.amount_minor * (request.is_cash - it.is_cash)
+    effect = f"No money moves. The cash that the office should hold changes by {money(change_minor)}."
+    subject = "a rescued transaction" if len(transactions) == 1 else f"{len(transactions)} rescued transactions"
+    title = f"Mark {subject} as {'paid' if request.is_cash else 'not paid'} in cash"
+    return Description(title, [*details, ("Effect", effect), ("Reason", request.reason)])
+
+
+async def _is_marked(request: pb.MarkCashRequest, scope: Scope) -> bool:
+    with suppress(NotFound):  # The description or the RPC refuses it, after the passkey.
+        return all(it.is_cash == request.is_cash for it in await _load_marked(request, scope.engine))
+    return False
+
+
+MARK_CASH = Action(
+    pb.MarkCashRequest,
+    subject=lambda _: "the rescued transactions",
+    describe=_describe_marks,
+    effect=lambda request: (frozenset(request.transaction_ids), request.is_cash),
+    outdates_proposals=lambda _: False,
+    is_repeat=_is_marked,
 )

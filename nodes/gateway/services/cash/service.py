@@ -1,6 +1,7 @@
 """The service that shows the cashiers' drawers, and with which the office records their cash."""
 
 import asyncio
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
 
@@ -8,6 +9,8 @@ from msgspec.structs import replace
 
 from interbank.v1 import cash_pb2 as pb
 from interbank.v1 import cash_pb2_grpc
+from nodes.common.clock import clock
+from nodes.core.closed_loop.cash_marks import CashMark
 from nodes.core.models import BY_OPERATOR, Decision, Transaction
 from nodes.core.roles import Role
 from nodes.core.users.registry import Fingerprint
@@ -15,18 +18,29 @@ from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import parse_name
+from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.bulk_funding.funder import Funder
-from nodes.gateway.services.cash import actions, drawers, hand_ins
+from nodes.gateway.services.cash import actions, drawers, hand_ins, rescued
 from nodes.gateway.services.payments.codec import payment_to_proto
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
-from nodes.gateway.services.proposals.action import after_first_commit, runs
+from nodes.gateway.services.proposals.action import after_first_commit, is_admitted_as_repeat, runs
 from nodes.rpc.context import Caller, Context, current_caller
+from nodes.storage.gateway_tables import CASH_MARK, save_rows
 
 
 class CashService(cash_pb2_grpc.CashServiceServicer):
-    """Implements the CashService of cash.proto."""
+    """Implements the CashService of cash.proto. ``note_change`` is called when a mark changes the books."""
 
-    def __init__(self, engine: PaymentEngine, access: Access, submitter: Submitter) -> None:
+    def __init__(
+        self,
+        engine: PaymentEngine,
+        audit: PaymentAuditLog,
+        access: Access,
+        submitter: Submitter,
+        note_change: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._audit = audit
+        self._note_change = note_change
         self._engine = engine
         self._access = access
         self._submitter = submitter
@@ -87,3 +101,29 @@ class CashService(cash_pb2_grpc.CashServiceServicer):
             merchant = replace(old.merchant, float_minor=request.float_minor)
             new = replace(old, merchant=merchant, fingerprint=Fingerprint(order.payment_id.hex(), ""))
             await self._access.registry.commit_users(state, caller, (order.actor, order.memo), [(old, new)], {})
+
+    async def ListRescued(self, request: pb.ListRescuedRequest, context: Context) -> pb.ListRescuedResponse:
+        """Return a page of the deposits and withdrawals that may have lost their mark as cash."""
+        return await rescued.list_rescued(self._engine, request.page_token)
+
+    @runs(actions.MARK_CASH)
+    async def MarkCash(self, request: pb.MarkCashRequest, context: Context) -> pb.MarkCashResponse:
+        """Set or remove the marks of rescued transactions, in one commit."""
+        caller = current_caller()
+        request.actor = actor_of(caller, request.actor)
+        decisions = await rescued.load_chosen(self._engine, request)
+        if not is_admitted_as_repeat.get():
+            await self._engine.query(partial(self._store_marks, caller, request, decisions))
+        return pb.MarkCashResponse(transactions=await rescued.describe(self._engine, decisions))
+
+    async def _store_marks(
+        self, caller: Caller, request: pb.MarkCashRequest, decisions: Sequence[Decision], state: GatewayState
+    ) -> None:
+        changed = [it for it in decisions if await rescued.is_paid_in_cash(state.store, it) != request.is_cash]
+        if not changed:
+            return
+        marks = [CashMark(it.sequence, request.is_cash, request.actor, clock.now_us()) for it in changed]
+        await state.store.commit(save_rows({CASH_MARK: marks}))
+        about = {"is_cash": request.is_cash, "actor": request.actor, "reason": request.reason}
+        self._audit.record(caller, "mark_cash", transactions=[*request.transaction_ids], **about)
+        self._note_change()

@@ -37,6 +37,7 @@ from nodes.gateway.banks.snapshots import SnapshotUnavailable
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.services.cash.rescued import is_paid_in_cash
 from nodes.gateway.services.operations import actions
 from nodes.gateway.services.operations.figures import Figures
 from nodes.gateway.services.operations.in_doubt import (
@@ -472,7 +473,7 @@ async def _traces(
             payment=message,
             initiator=transaction.initiator,
             actor=transaction.actor,
-            is_cash=transaction.is_cash and viewer == BY_OPERATOR,
+            is_cash=viewer == BY_OPERATOR and await is_paid_in_cash(state.store, record),
             epoch=epoch,
             resolution=resolutions.get(AttemptKey(*transaction.key, epoch), ""),
             kind=payment_pb2.TransactionKind.ValueType(transaction.kind),

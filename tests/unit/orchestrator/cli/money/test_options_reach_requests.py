@@ -119,6 +119,12 @@ COMMANDS = {
     "account freeze": change_of_account("FREEZE"),
     "account unfreeze": change_of_account("UNFREEZE"),
     "account close": change_of_account("CLOSE"),
+    "account mark-cash": Command(f"{PAYMENT} --reason why", "MarkCashRequest", {
+        **BY,
+        **REASON,
+        "transaction_ids": ("", f'transaction_ids: "{PAYMENT}" is_cash: true'),
+        "--undo": ("--undo", f'transaction_ids: "{PAYMENT}" actor:'),
+    }),
     "account deposit-file": funding_file("DEPOSIT"),
     "account withdraw-file": funding_file("WITHDRAWAL"),
     "account deposit-statement": Command("may.xml --yes", "ImportStatementRequest", {
@@ -265,7 +271,7 @@ COMMANDS = {
     }),
 }  # fmt: skip
 MOVE_NO_MONEY = {
-    "account": "ls",
+    "account": "ls rescued",
     "indoubt": "ls retry",
     "payment": "explain ls show",
     "payout": "check ls show",

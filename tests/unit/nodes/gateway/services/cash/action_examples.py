@@ -2,7 +2,11 @@
 
 from uuid import uuid4
 
+from interbank.names import format_transaction_id, parse_transaction_id
 from interbank.v1.cash_pb2 import Drawer
+from nodes.core.closed_loop.cash_marks import CashMark
+from nodes.core.models import BY_OPERATOR, LOST_MEMO, THE_BANK, Decision, Kind, Outcome, Reason, Transaction
+from nodes.storage.gateway_tables import CASH_MARK, save_rows
 from tests.support.gateway.action_examples import Example
 
 
@@ -24,6 +28,27 @@ async def accept_any_drawer(_, monkeypatch):
     return {}
 
 
+_MARKED, _FIRST, _SECOND = _RESCUED_IDS = [format_transaction_id(uuid4().bytes, BY_OPERATOR) for _ in range(3)]
+
+
+async def accept_any_transaction(desk, monkeypatch):
+    """Skip the search for the rescued deposits, which test_rescued.py proves. One is marked already."""
+
+    def rescue(transaction_id):
+        payment_id, _ = parse_transaction_id(transaction_id)
+        terms = payment_id, THE_BANK, "HDFC", "bob", "HDFC", 5, "INR", LOST_MEMO, Kind.DEPOSIT
+        deposit = Transaction(*terms, other_initiator=BY_OPERATOR)
+        return Decision(1 + _RESCUED_IDS.index(transaction_id), 1, deposit, Outcome.COMMITTED, Reason.NONE, 1, 1)
+
+    async def load(_, request):
+        return [*map(rescue, request.transaction_ids)]
+
+    monkeypatch.setattr("nodes.gateway.services.cash.rescued.load_chosen", load)
+    marks = save_rows({CASH_MARK: [CashMark(1, is_cash=True, actor="root", marked_at_us=1)]})
+    await desk.gateway.engine.query(lambda state: state.store.commit(marks))
+    return {}
+
+
 _USUAL = {"account": "bob@HDFC", "reason": "why"}
 _VARIANTS = {"account": "bob@ICICI", "reason": "another"}
 
@@ -32,6 +57,11 @@ EXAMPLES = {
         _USUAL | {"amount_minor": 5},
         _VARIANTS | {"amount_minor": -5, "previous_id": "another", "write_off_minor": 3},
         prepare=accept_any_drawer,
+    ),
+    "MarkCash": Example(
+        {"transaction_ids": [_MARKED, _FIRST], "is_cash": True, "reason": "why"},
+        {"transaction_ids": [_MARKED, _SECOND], "is_cash": False, "reason": "another"},
+        prepare=accept_any_transaction,
     ),
     "ResizeFloat": Example(
         _USUAL | {"payment_id": str(uuid4()), "previous_minor": 5, "float_minor": 7},

@@ -349,12 +349,18 @@ STORIES = [
         of("HandInCash", become_cashier, change_balance, **FLOAT, amount_minor=5),
         [become_member, change_balance],
     ),
+    (
+        "HandInCash",
+        of("HandInCash", become_cashier, change_balance, **FLOAT, write_off_minor=OPENING_MINOR - 1),
+        [become_member, change_balance, resize_float],
+    ),
     ("ImportStatement", propose_import, [import_the_same]),
     (
         "ImportUsers",
         of("ImportUsers", members=[{"name": "nina", "bank": "HDFC", "contact": "nina@x.org"}], **AS_DAVE),
         [add_namesake, turn_mail_on],
     ),
+    ("MarkCash", of_example("MarkCash"), []),  # Its subjects are decisions, which never change.
     ("OffboardUser", of("OffboardUser", **BOB, **KEYED), OF_A_LEAVER),
     ("OffboardUser", of("OffboardUser", remove_iban, **BOB, **KEYED), [change_iban]),
     ("OffboardUser", of("OffboardUser", become_cashier, **BOB, **KEYED), [become_member, become_stall]),

@@ -9,7 +9,7 @@ from uuid import uuid4
 import pytest
 from msgspec.structs import replace
 
-from interbank.v1 import admin_pb2, payout_pb2
+from interbank.v1 import admin_pb2, cash_pb2, payout_pb2
 from interbank.v1 import bank_statement_pb2 as statements
 from interbank.v1 import reconciliation_pb2 as pb
 from nodes.bank_statements.transfers import group_transfers, request_import
@@ -28,7 +28,7 @@ from nodes.core.closed_loop.payouts import (
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.reconciliation import Line
 from nodes.core.closed_loop.write_offs import first_write_off_id
-from nodes.core.models import BY_OPERATOR, THE_BANK, Consent, Kind, Transaction
+from nodes.core.models import BY_OPERATOR, LOST_MEMO, THE_BANK, Consent, Kind, Transaction
 from nodes.core.settlement import Debt
 from nodes.core.users.registry import Bank, RegistryChange
 from nodes.gateway.banks.snapshots import SnapshotUnavailable
@@ -38,6 +38,7 @@ from nodes.gateway.services.bank_statements.payouts import match_recorded_entrie
 from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.attempts import Series
 from nodes.gateway.services.bulk_funding.funder import Funder
+from nodes.gateway.services.cash.service import CashService
 from nodes.gateway.services.payouts.erasure import adopt_claims
 from nodes.gateway.services.payouts.service import PayoutService
 from nodes.gateway.services.reconciliation.monitor import BooksMonitor
@@ -329,6 +330,21 @@ async def test_a_write_off_leaves_the_cash_and_has_its_own_line_and_items(office
         (pb.RECONCILIATION_ITEM_KIND_CASH_OVER, "desk@HDFC", 2),
         (pb.RECONCILIATION_ITEM_KIND_CASH_SHORT, "desk@HDFC", -9),
     ]
+
+
+@ON_BOTH_DATABASES
+async def test_a_rescued_deposit_counts_as_cash_from_its_own_time_while_it_is_marked(office):
+    service = CashService(office.engine, office.gateway.audit, office.gateway.access, office.gateway.submitter)
+    await office.start_account(2000)
+    await office.deposit("bob", 40, memo=LOST_MEMO)
+    await office.close()
+    set_caller(OPERATOR)
+    [rescued] = (await service.ListRescued(cash_pb2.ListRescuedRequest(), None)).transactions
+    for is_cash, line in (True, {"CASH_IN_OFFICE": 40}), (False, {"OTHER_DEPOSITS": -40}):
+        mark = {"transaction_ids": [rescued.transaction_id], "is_cash": is_cash, "actor": "dave", "reason": "why"}
+        await service.MarkCash(cash_pb2.MarkCashRequest(**mark), None)
+        assert await office.lines(1) == {"MEMBERS": 2040, "REAL_ACCOUNT": 2000} | line
+    assert [item.note for item in await office.items(Line.OTHER_DEPOSITS)] == [""]
 
 
 async def test_a_credit_is_in_the_month_of_its_booking_and_its_deposit_in_that_of_the_ledger(office):
