@@ -27,7 +27,7 @@ def read_leavers(content: bytes, choices: Choices = NO_CHOICES) -> tuple[list[Le
             name, iban, holder = normalize_user(values["name"]), values.get("iban", ""), values.get("holder", "")
         except ValueError as error:
             raise ListError(row.line, str(error)) from None
-        leavers.append(Leaver(name=name, iban=iban, holder=holder))
+        leavers.append(Leaver(name=name, iban=iban, holder=" ".join(holder.split())))
     return leavers, table.warnings
 
 

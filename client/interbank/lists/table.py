@@ -32,7 +32,6 @@ _TOTAL = re.compile(
     re.IGNORECASE,
 )
 _WORD = re.compile(r"[^\W\d]{4}")
-_NAME = re.compile(r"[\w.@:-]*\w")
 
 
 class SplitAmount(ValueError):
@@ -111,8 +110,9 @@ class Table:
         values = {name: cell for name, cell in zip(self.columns, row.cells, strict=False) if name and cell}
         required = self._layout.required
         is_complete = len(values) > 1 and values.keys() >= {*required}
-        has_word_as_amount = _WORD.search(values.get(self._layout.amount, ""))
-        if is_complete and _NAME.fullmatch(values[required[0]]) and not has_word_as_amount:
+        owner, amount = values.get(required[0], ""), values.get(self._layout.amount, "")
+        is_plausible = not _WORD.search(amount) if amount else " " not in owner
+        if is_complete and is_plausible and not owner.endswith(":"):
             problem = f"this row is above the header in line {self.header_line}: move it below, or remove it"
             raise ListError(row.line, problem)
         self.warnings.append(f"line {row.line} is read as a title: {quote(next(filter(None, row.cells)))}")

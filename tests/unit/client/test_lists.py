@@ -102,7 +102,7 @@ REFUSALS = {
     "empty cells": (lambda: "account,amount\na,1\n" + ("," * 60_000 + "\n") * 200, "too many cells"),
     "cut off": (lambda: FORMULA[:-99], "damaged"),
     "web page": (lambda: "<html><table>", "web page"),
-    "sorted header": (lambda: "aaron,1\naccount,amount\nbob,2", "above the header"),
+    "sorted header": (lambda: "DE89 3704,1\naccount,amount\nbob,2", "above the header"),
 }
 
 

@@ -59,7 +59,7 @@ async def preview_members(request: Request, console: CurrentConsole, session: Cu
             found = await session.call(console, query, timeout_s)
             verdicts = [*found.verdicts]
     except InvalidArgument as error:
-        return page(request, _PAGE, 400, error=error.message, **upload.context())
+        return page(request, _PAGE, 400, error=error, **upload.context())
     errors |= {row.line: verdict.error for row, verdict in zip(rows, verdicts, strict=True) if verdict.error}
     if errors:
         return page(request, _PAGE, 400, errors=[*errors.items()], **upload.context())

@@ -21,6 +21,7 @@ from nodes.spreadsheets.leavers_file import read_leavers
 from nodes.web.base.amounts import read_amount
 from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import load_page, page, receipt
+from nodes.web.base.problems import FormError
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
 from nodes.web.staff.lists import read_list_form
@@ -177,7 +178,7 @@ async def preview_leavers(request: Request, console: CurrentConsole, session: Cu
     content, choices = upload if upload.content else (text.encode(), upload.choices._replace(encoding=""))
     try:
         if bool(upload.content) == bool(text.strip()):
-            raise InvalidArgument("paste a list or choose a file, but not both")
+            raise FormError("either paste a list, or choose a file", "text")
         leavers, warnings = await asyncio.to_thread(read_leavers, content, choices)
         query = pb.PreviewOffboardingRequest(leavers=leavers)
         timeout_s = deadlines.slow_call_s
@@ -185,7 +186,7 @@ async def preview_leavers(request: Request, console: CurrentConsole, session: Cu
     except ListError as error:
         return page(request, "user_tasks_leavers.html.j2", 400, text=text, **upload.context(error))
     except InvalidArgument as error:
-        return page(request, "user_tasks_leavers.html.j2", 400, text=text, error=error.message, **upload.context())
+        return page(request, "user_tasks_leavers.html.j2", 400, text=text, error=error, **upload.context())
     order = pb.OffboardUsersRequest(leavers=[row.leaver for row in preview.rows if not row.obstacle])
     context = {"rows": preview.rows, "leavers": MessageToJson(order, indent=None), "key": uuid4().hex}
     return page(request, "user_tasks_leavers.html.j2", 200, warnings=warnings, **context)

@@ -47,7 +47,7 @@ def test_a_rounded_number_and_a_total_are_no_members(row, cause):
     [
         f"m1\nm2, {IBAN}, Zoë Li".encode(),
         f"Leavers 2027\n\nHolder;Name;IBAN\n;m1\nZoë Li;m2;{IBAN}".encode(),
-        xlsx(["m1"], ["m2", IBAN, "Zoë Li"]),
+        xlsx(["m1"], ["m2", IBAN, "Zoë\xa0Li"]),
     ],
     ids=["pasted", "title", "workbook"],
 )
