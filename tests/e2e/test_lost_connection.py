@@ -150,7 +150,9 @@ class Site:
 
     def hand_in(self):
         self.cluster.desk.pay("desk@HDFC", "alice@HDFC", str(self.amount), "INR")
-        return self.fill(self.open("dave", "/drawers/desk@HDFC"), "Confirm", "Recorded the cash")
+        page = self.open("dave", "/drawers/desk@HDFC")
+        page.get_by_label("Counted").fill(str(self.amount))
+        return self.fill(page, "Confirm", "Recorded the cash")
 
     def larger_float(self):
         page = self.open("dave", "/drawers/desk@HDFC?resize=true")

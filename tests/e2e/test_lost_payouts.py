@@ -6,6 +6,7 @@ The tests tell one story, in order. To save screenshots, set the environment var
 import json
 import re
 import shutil
+from collections import Counter
 from datetime import datetime
 from zoneinfo import ZoneInfo
 
@@ -149,3 +150,45 @@ def test_a_recall_stops_the_run_until_it_is_dismissed_and_payments_by_hand_are_r
         books = gateway.call(GetReconciliationRequest(bank="HDFC"), deadlines.slow_call_s)
     assert books.surplus_minor == books.explained_minor
     cluster.run("audit")
+
+
+def read_cash(cluster):
+    lines = cluster.report("books", "--bank=HDFC")["lines_minor"]
+    return Counter({name: lines[name] for name in ("cash_in_drawers", "cash_in_office", "cash_differences")})
+
+
+def test_a_write_off_survives_a_lost_log_and_rescued_cash_is_marked_again(cluster, open_page):
+    cluster.run("user", "add", "desk", "--invite", "--account=HDFC", "--merchant=Desk", "--cashier")
+    cluster.run("account", "deposit", "desk@HDFC", "350", "--id=float", "--reason=float")
+    cluster.run("user", "set", "desk", "--float=500")
+    cluster.run("backup")
+    expected = read_cash(cluster)
+    page = open_page(cluster, "dave", "/drawers/desk@HDFC", viewport=PHONE)
+    expect(page.get_by_label("Counted")).to_have_value("")
+    page.get_by_label("Counted").fill("145,50")
+    page.get_by_label("Write off any difference").check()
+    look_at(page, "hand-in")
+    confirm(page, "Monday")
+    expect(page.locator(".receipt")).to_contain_text("€4.50")
+    for verb, amount, *options in ("deposit", "40", "--cash"), ("deposit", "7"), ("withdraw", "5", "--cash"):
+        cluster.run("account", verb, "cafe@HDFC", amount, f"--id=slip-{amount}", "--reason=slip", *options)
+    expected.update(cash_in_drawers=-15000, cash_in_office=14550 + 3500, cash_differences=-450)
+    assert read_cash(cluster) == expected
+
+    cluster.run("down")
+    (cluster.folder / "state" / "gateway.db").unlink()
+    shutil.rmtree(cluster.folder / "commit-log")
+    report = cluster.run("recover", "--accept-loss", "--yes")
+    cluster.run("up")
+    rescued = {
+        it["amount_minor"]: it["transaction_id"] for it in cluster.report("account", "rescued")["transactions"]
+    }
+    assert list(rescued) == [-500, 700, 4000]
+    assert all(transaction_id in report for transaction_id in rescued.values())
+    cluster.run("account", "mark-cash", rescued[-500], "--reason=receipt")
+    page = open_page(cluster, "dave", "/drawers/rescued", viewport=PHONE)
+    page.get_by_label("Tick €40.00").check()
+    look_at(page, "rescued")
+    confirm(page, "Receipt")
+    expect(page.locator(".mark")).to_have_text([re.compile(f"^{text}") for text in ("Cash", "Not cash", "Cash")])
+    assert read_cash(cluster) == expected
