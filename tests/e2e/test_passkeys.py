@@ -317,7 +317,7 @@ def test_invited_users_choose_a_password_or_a_passkey_on_a_phone(cluster, log_in
     phone.on("request", lambda request: sent.append(f"{request.url} {request.headers}"))
     phone.goto(links[0])
     choose_password(phone, "password1")
-    expect(phone.locator(".answer .notice")).to_be_visible()
+    expect(phone.locator(".mistake")).to_be_visible()
     look_at(phone, "activation-choice")
     phone.get_by_role("link", name="Skip to the content").press("Enter")
     expect(phone).to_have_url(links[0])

@@ -52,11 +52,11 @@ def test_a_member_asks_with_her_password_sees_the_request_at_home_and_cancels_it
     page.locator(".more [href='/account/payout']").click()
     for iban, hint in (HERS.replace("51", "15"), "Tippfehler"), (OPERATORS, "Aufladen"):
         ask(page, iban, "alice123")
-        expect(page.locator("form .answer")).to_contain_text(hint)
+        expect(page.locator("form .mistake")).to_contain_text(hint)
     look_at(page, "payout-form")
     assert_accessible(page)
     ask(page, HERS, "a guess")
-    expect(page.locator("#toast")).to_contain_text("Passwort")
+    expect(page.locator("form .mistake")).to_contain_text("Passwort")
     ask(page, HERS.lower(), "alice123")
     expect(page.locator("#request")).to_contain_text(HOLDER)
     look_at(page, "payout-request")
@@ -147,7 +147,7 @@ def test_staff_enter_a_stalls_iban_which_the_stall_can_only_read(cluster, open_p
     page.locator("#iban summary").click()
     page.get_by_label("Reason for the IBAN").fill("new bank")
     page.locator("[name=holder]").fill(HOLDER)
-    for iban, part in (OPERATORS, ".answer .red"), (HERS, ".facts"):
+    for iban, part in (OPERATORS, ".mistake"), (HERS, ".facts"):
         page.locator("[name=iban]").fill(iban)
         page.locator("#iban [name=operator_password]").fill("dave123")
         button(page, "Set the IBAN").click()

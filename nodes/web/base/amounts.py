@@ -26,12 +26,16 @@ def read_amount(text: str, currency: str, field: str = "amount", *, may_be_zero:
     try:
         minor = typed_amounts.read_amount(text, currency, _decimal_mark())
     except AmountError as error:
-        example = amount_field(1250 * 10 ** EXPONENTS[currency], currency)
-        explanation = _(_EXPLANATIONS[error.mistake]) % {"currency": currency, "example": example}
-        raise FormError(explanation, field) from None
+        raise FormError(explain_amount(error, currency), field) from None
     if not (minor or may_be_zero):
         raise FormError(_("The amount must be more than 0"), field)
     return minor
+
+
+def explain_amount(error: AmountError, currency: str) -> str:
+    """Return why a text is not an amount, in the language of the page."""
+    example = amount_field(1250 * 10 ** EXPONENTS[currency], currency)
+    return _(_EXPLANATIONS[error.mistake]) % {"currency": currency, "example": example}
 
 
 def amount_field(minor: int, currency: str) -> str:

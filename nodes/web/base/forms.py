@@ -30,13 +30,14 @@ def errors_in_form(
     """If the block raises `ClientError`, respond with ``template``, which replaces the form's message.
 
     In addition to ``context``, the template gets ``problem``, and ``is_unknown`` if money may have moved. An ended
-    session still leads to the login page, and a denial to the usual error, unless ``shows_denial`` is set.
-    ``fields`` maps the API's fields to the form's, as in `localize`.
+    session still leads to the login page, and a denial to the usual error, unless ``shows_denial`` is set
+    or only the password is wrong. ``fields`` maps the API's fields to the form's, as in `localize`.
     """
     try:
         yield
     except ClientError as error:
-        if isinstance(error, Unauthenticated) or (isinstance(error, PermissionDenied) and not shows_denial):
+        is_denial = isinstance(error, PermissionDenied) and "password" not in dict(error.violations)
+        if isinstance(error, Unauthenticated) or (is_denial and not shows_denial):
             raise
         problem = localize(error, fields)
         context = {"problem": problem, "is_unknown": error.may_have_moved, **context}

@@ -44,6 +44,8 @@ _BY_REASON = {
         "This endpoint was created before your account was secured. Delete it, and add it again"
     ),
 }
+_ADVISE_A_COMMAND = frozenset({"NOT_A_MERCHANT"})
+"""The reasons whose message from the gateway is of no use on a page."""
 _BY_CODE = {
     "invalid_request": N_("An entry is missing or not valid. Check your entries"),
     "unauthenticated": N_("Your login has failed or expired. Log in again"),
@@ -86,11 +88,13 @@ def localize(error: Exception, fields: Mapping[str, str] | None = None) -> Probl
         problem.members.setdefault("field", at_fault)
 
     is_mistake = bool(rules) and problem.code == "invalid_request"
-    if problem.cause == TRANSLATED or (_is_english() and not is_mistake):
+    if problem.cause == TRANSLATED or (
+        _is_english() and not is_mistake and problem.cause not in _ADVISE_A_COMMAND
+    ):
         return problem
     # The rules of the routes' own parameters are worded by a library, for programmers.
     has_english_rule = _is_english() and not isinstance(error, RequestValidationError)
-    if has_english_rule and (field in SUBJECTS or field not in SENTENCES):
+    if is_mistake and has_english_rule and (field in SUBJECTS or field not in SENTENCES):
         detail = f"{SUBJECTS.get(field, 'An entry')} {rules[field]}"
     else:
         by_code = _BY_CODE.get(problem.code, _OTHER_ERROR)

@@ -50,7 +50,7 @@ def parse_order(
     """Validate the request's actor, its reason and any amount, and return its payment ID."""
     parse_actor(request.actor)
     if not request.memo.strip():
-        raise invalid_fields(("memo", "must state the reason for this change"))
+        raise invalid_fields(("memo", "must not be blank: say why you are making this change"))
     try:
         validate_follow_on(amount_minor, request.memo)
     except ValidationError as error:

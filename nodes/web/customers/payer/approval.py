@@ -300,7 +300,7 @@ async def show_login(  # noqa: PLR0913
     """Show the payment with the ways to log in, one of which may also pay.
 
     This page is for a visitor who is not logged in as a customer, or who must log in again to grant a mandate.
-    ``code`` is the HTTP status of a failed login, and ``error`` explains the failure, which may be in one ``field``.
+    ``code`` is the HTTP status of a failed login, and ``error`` explains it. ``field`` is the field at fault.
     ``opens_wallet`` means that the visitor has come from no other site, so the login opens the wallet too if the
     payment allows that.
     """

@@ -164,7 +164,7 @@ async def settle(
     console: CurrentStaffConsole,
     session: CurrentSession,
     number: Number,
-    reference: Annotated[str, Form()],
+    reference: Annotated[str, Form()] = "",
 ) -> Response:
     """Confirm that a window's debts were paid. It is safe to repeat."""
     order = pb.SettleWindowRequest(number=number, reference=reference)

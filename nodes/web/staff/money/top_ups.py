@@ -18,6 +18,7 @@ from interbank import InvalidArgument
 from interbank.deadlines import deadlines
 from interbank.lists.rows import ListError
 from interbank.names import payment_id_from_key
+from interbank.typed_amounts import AmountError
 from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1 import funding_pb2
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, TransactionKind
@@ -27,7 +28,7 @@ from nodes.bank_statements.upload import read_upload
 from nodes.core.closed_loop.bank_transfers import Disposition, State
 from nodes.core.models import Kind
 from nodes.spreadsheets.funding_file import read_funding_file
-from nodes.web.base.amounts import read_amount
+from nodes.web.base.amounts import explain_amount, read_amount
 from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import page
 from nodes.web.base.problems import FormError
@@ -103,8 +104,8 @@ async def _read_files(form: FormData) -> list[File]:
 def _read_difference(text: str, currency: str) -> int:
     try:
         return bank_transfers.parse_difference(text, currency)
-    except ValueError as error:
-        raise FormError(str(error), "difference") from None
+    except AmountError as error:
+        raise FormError(explain_amount(error, currency), "difference") from None
 
 
 def digest_of(order: Message) -> str:

@@ -206,6 +206,6 @@ async def resolve_transfer(  # noqa: PLR0913, PLR0917 - the fields of the form
         order.keep_payouts = keep_payouts
         if take_back.strip():
             order.take_back_account = take_back_account.strip()
-            order.take_back_minor = read_amount(take_back, console.config.currency, "take_back", may_be_zero=True)
+            order.take_back_minor = read_amount(take_back, console.config.currency, "take_back")
         await session.call(console, order, deadlines.slow_call_s)
         return load_page(f"/top-ups/{transfer_id}")

@@ -87,3 +87,17 @@ async def test_a_toast_follows_the_language_of_the_browser():
         response = await browser.get("/nowhere", headers={"Accept-Language": "de", "HX-Request": "true"})
     assert response.status_code == 404
     assert "existiert nicht" in response.text
+
+
+@pytest.mark.parametrize(
+    ("error", "field"),
+    [
+        (errors.invalid_fields(("amount_minor", "must be more than 0, unless there is a mandate")), "amount"),
+        (errors.invalid_fields(("mandate.per_charge_minor", "must be at most per_period_minor")), "per_charge"),
+        (errors.invalid_fields(("batch.rows[3]", "is repeated")), "batch"),
+        (errors.PermissionDenied("run `cluster user set a --merchant NAME`", reason="NOT_A_MERCHANT"), None),
+    ],
+)
+def test_an_english_page_names_the_field_of_its_form_and_no_field_or_option_of_a_program(error, field):
+    problem = localize(received(error))
+    assert (problem.members.get("field"), re.findall("_|--|minor|batch", problem.detail)) == (field, [])
