@@ -1,5 +1,7 @@
 """Comparisons of a restored cluster with what its release recorded."""
 
+from collections import Counter
+
 from interbank.v1 import feed_pb2, feed_pb2_grpc
 from tests.compatibility import treasury
 from tests.compatibility.recording import deposit_statement, log_in, undo_sale
@@ -44,7 +46,29 @@ def assert_has_treasury(cluster, recorded, *, is_whole=True):
     if recorded:
         found = treasury.observe(cluster, is_whole=is_whole)
         for name in recorded if is_whole else found:
-            assert only_fields_of(recorded[name], found[name]) == recorded[name], name
+            if name.startswith("books"):
+                _assert_same_books(recorded[name], found[name], is_closed=name != "books 0")
+            else:
+                assert only_fields_of(recorded[name], found[name]) == recorded[name], name
+
+
+def _assert_same_books(recorded, found, *, is_closed):
+    """Allow only the changes of figures that the changelog of 4.0 explains."""
+    then, now = _read_figures(recorded), _read_figures(found)
+    if is_closed:
+        then["CASH_IN_OFFICE"] += then.pop("CASH_IN_DRAWERS")
+    if "BANK_DEBTS" not in then:
+        debts_minor = then["BANK_DEBTS"] = now["BANK_DEBTS"]
+        then["owed_minor"] += debts_minor
+        then.subtract(dict.fromkeys(("OTHER_BANKS", "surplus_minor", "explained_minor"), debts_minor))
+    assert now == then
+
+
+def _read_figures(books):
+    figures = Counter({name: int(total) for name, total in books.items() if name != "lines"})
+    for line in books["lines"]:
+        figures[line["code"].removeprefix("RECONCILIATION_LINE_")] = int(line["amount_minor"])
+    return figures
 
 
 def assert_passes_audit(cluster):
