@@ -67,13 +67,13 @@ def read_amount(text: str, currency: str, decimal_mark: str = ".") -> int:
         raise AmountError(
             Mistake.AMBIGUOUS,
             f"{quote(text)} is an ambiguous amount: {lone[1]!r} can be the decimal mark or separate thousands;"
-            f" write it without a thousands separator, such as {_example(exponent)}",
+            f" write it without a thousands separator, in the format {_example(currency)}",
         )
     parts = _NUMBER.fullmatch(number)
     if not parts or not (parts["whole"] or parts["fraction"]) or _repeats_group_mark(parts):
         raise AmountError(
             Mistake.NOT_A_NUMBER,
-            f"{quote(text)} is not an amount in {currency}; write it in digits, such as {_example(exponent)}",
+            f"{quote(text)} is not an amount in {currency}; write it in digits, such as {_example(currency)}",
         )
 
     fraction = parts["fraction"] or ""
@@ -102,5 +102,5 @@ def _repeats_group_mark(parts: re.Match[str]) -> bool:
     return parts["mark"] is not None and parts["mark"] in (parts["group"], parts["lakh"])
 
 
-def _example(exponent: int) -> str:
-    return f"1250.{'0' * exponent}".removesuffix(".")
+def _example(currency: str) -> str:
+    return format_amount(125 * 10 ** EXPONENTS[currency] // 10, currency)

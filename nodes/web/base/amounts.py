@@ -34,7 +34,7 @@ def read_amount(text: str, currency: str, field: str = "amount", *, may_be_zero:
 
 def explain_amount(error: AmountError, currency: str) -> str:
     """Return why a text is not an amount, in the language of the page."""
-    example = amount_field(1250 * 10 ** EXPONENTS[currency], currency)
+    example = amount_field(125 * 10 ** EXPONENTS[currency] // 10, currency)
     return _(_EXPLANATIONS[error.mistake]) % {"currency": currency, "example": example}
 
 
