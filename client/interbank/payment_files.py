@@ -36,6 +36,7 @@ FILE_HASHES_MAX, FILE_IDS_MAX = 100_000, 100
 """The most ``payment_hashes`` and ``end_to_end_ids`` in one ``RegisterFileRequest``."""
 
 _REFERENCE_MAX = 35
+_START_BYTES = FILE_BYTES_MAX // 4
 _COLUMNS = ("payer", "payee", "amount", "currency", "memo", "end_to_end_id")
 _REFERENCES = "end_to_end_id", "creditor_reference"
 _ENCODING_OPTION = 'encoding="windows-1252"'
@@ -238,11 +239,29 @@ def read_payment_file(
         FailedPrecondition: The file is XML, and the library was installed without the ``iso20022`` extra.
     """
     if not isinstance(source, bytes):
-        if Path(source).stat().st_size > FILE_BYTES_MAX:
+        if (size := Path(source).stat().st_size) > FILE_BYTES_MAX:
             raise InvalidFile([_too_large()])
         with Path(source).open("rb") as file:
+            if size > _START_BYTES:
+                _refuse_long_list(file.read(_START_BYTES), key, encoding)
+                file.seek(0)
             source = file.read(FILE_BYTES_MAX + 1)
     return _Reader(source, currency).read(key, encoding, encoding_option)
+
+
+def _refuse_long_list(start: bytes, key: str, encoding: str) -> None:
+    """Raise `InvalidFile` if the ``start`` of a CSV file has too many rows, before the rest needs memory."""
+    if pain.is_xml(start) or start.count(b"\n") <= FILE_PAYMENTS_MAX:
+        return
+    try:
+        Table(start, _layout(), Choices(encoding, (), ""))
+    except ListError as error:  # Any other mistake is reported when the whole file is read.
+        if isinstance(error, WrongLength) and error.line > FILE_PAYMENTS_MAX:
+            raise InvalidFile([(error.line, "AM18", str(error))], key, "csv") from None
+
+
+def _layout() -> Layout:
+    return Layout(_COLUMNS[:3], ("currency", "memo", *_REFERENCES), FILE_PAYMENTS_MAX, "amount", _REFERENCES)
 
 
 def _too_large() -> Mistake:
@@ -319,9 +338,8 @@ class _Reader:
                 self._note(self._xml.name_line, "FF01", "a pain.001 is identified by its MsgId; omit the key")
 
     def _read_list(self, key: str, choices: Choices) -> None:
-        layout = Layout(_COLUMNS[:3], ("currency", "memo", *_REFERENCES), FILE_PAYMENTS_MAX, "amount", _REFERENCES)
         try:
-            self._table = Table(self._content, layout, choices)
+            self._table = Table(self._content, _layout(), choices)
         except ListError as error:
             self._note(error.line, "AM18" if isinstance(error, WrongLength) else "FF01", str(error))
             return

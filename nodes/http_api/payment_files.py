@@ -1,6 +1,7 @@
 """The route that pays a payment file. It responds with 2xx only for a fully paid file or a valid dry run."""
 
 import asyncio
+import io
 import re
 from functools import partial
 from http import HTTPStatus
@@ -106,9 +107,12 @@ async def _read_body(request: Request) -> bytes:
     request.state.body_bytes_max = FILE_BYTES_MAX  # only now that the gateway has confirmed the session
     try:
         async with asyncio.timeout(_UPLOAD_TIMEOUT_S):
-            content = b"".join([chunk async for chunk in request.stream()])
+            body = io.BytesIO()  # Joining the chunks would need the memory twice.
+            async for chunk in request.stream():
+                body.write(chunk)
     except TimeoutError:
         raise Problem(503, "unavailable", f"the file did not arrive within {_UPLOAD_TIMEOUT_S:g} s") from None
+    content = body.getvalue()
     if is_workbook(content):  # A fault in the native library that reads workbooks would end this public process.
         raise Problem(415, "unsupported_media_type", "the body is a workbook or an archive; send a CSV file")
     return content

@@ -4,6 +4,7 @@ import csv
 import os
 import re
 import sys
+import tracemalloc
 from dataclasses import replace
 from datetime import date
 from hashlib import sha256
@@ -220,6 +221,22 @@ def test_size_payments_and_mistakes_are_capped(monkeypatch):
     assert has_mistake(refusal(CSV + "a@A,b@B,1,INR,,\n", "k"), 4, "AM18", "more than 2 rows")
     monkeypatch.setattr(payment_files, "FILE_BYTES_MAX", 1000)
     assert has_mistake(refusal(pain001()), 1, "FF01", "larger than")
+
+
+def test_the_start_of_a_large_file_decides_only_that_it_has_too_many_rows(tmp_path, monkeypatch):
+    monkeypatch.setattr(payment_files, "FILE_PAYMENTS_MAX", 20)
+    monkeypatch.setattr(payment_files, "_START_BYTES", 1000)
+    header, row = b"payer,payee,amount\n", b"a@A,b@B,1\n"
+    (path := tmp_path / "file.csv").write_bytes(header + (row + b"\n" * 90) * 20)
+    assert len(payment_files.read_payment_file(path, "k", "INR").instructions) == 20
+    path.write_bytes(header + row * 1_000_000)
+    tracemalloc.start()
+    try:
+        with pytest.raises(InvalidFile, match="more than 20 rows"):
+            payment_files.read_payment_file(path, "k", "INR")
+        assert tracemalloc.get_traced_memory()[1] < 1_000_000
+    finally:
+        tracemalloc.stop()
 
 
 def test_supplementary_data_is_ignored_unless_it_is_nested_without_end():
