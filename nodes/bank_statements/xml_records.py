@@ -8,7 +8,7 @@ import re
 import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
-from typing import NoReturn
+from typing import Any, NoReturn, cast
 
 from lxml import etree
 
@@ -124,7 +124,7 @@ class _Target:
 def read_records(chunks: Iterable[bytes]) -> Iterator[Record]:
     """Yield the entries of each statement or report of a file, and then that statement. Raises `ValueError`."""
     target, rest = _Target(), iter(chunks)
-    parser = etree.XMLParser(target=target, resolve_entities=False)
+    parser = etree.XMLParser(target=cast(Any, target), resolve_entities=False)
     given = next(rest, b"")
     head = _LEADING_SPACE.sub(rb"\1", given)  # Some banks put a line break before the declaration.
     try:

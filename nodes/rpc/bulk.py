@@ -37,7 +37,8 @@ SIZE_KEY = "x-request-bytes"
 
 def needs_parts(request: Any) -> bool:
     """Return whether ``request`` is a bulk request that does not fit into one message."""
-    return method_path(find_method(type(request))).startswith(BULK_METHODS) and request.ByteSize() > PART_BYTES_MAX
+    request_type: Any = type(request)
+    return method_path(find_method(request_type)).startswith(BULK_METHODS) and request.ByteSize() > PART_BYTES_MAX
 
 
 def call_blocking(channel: Any, request: Any, *, timeout: float, metadata: Any = ()) -> Any:
@@ -78,7 +79,8 @@ async def send_parts(
 
 
 def _bind(channel: Any, request: Any) -> Any:
-    method = find_method(type(request))
+    request_type: Any = type(request)
+    method = find_method(request_type)
     return channel.stream_unary(method_path(method), None, GetMessageClass(method.output_type).FromString)
 
 
