@@ -28,6 +28,8 @@ LINKS_PER_QUERY_MAX = 250
 SECRET_BYTES = 16
 REQUEST_DEFAULT_S = 3600
 REQUEST_MAX_S = 30 * 86_400
+SALE_S = 600
+"""How long the code of a sale at a counter can be paid."""
 UNDO_S = 120
 """How long after its payment a sale can be undone."""
 UNDO_METADATA_KEY = "undone_at_till"
@@ -93,6 +95,12 @@ def is_sale_code(request: Transaction) -> bool:
     is_payment = _approval_kind(request) is Kind.PAYMENT and not request.mandate_terms
     leads_to_shop = request.request_terms and request.request_terms.return_url
     return is_payment and not (request.memo or request.end_to_end_id or leads_to_shop)
+
+
+def is_sale(request: Transaction, created_at_us: int) -> bool:
+    """Return whether a request is the code on a till's or a stall's screen, as opposed to a link that is sent."""
+    is_brief = 0 < request.expires_at_us <= created_at_us + SALE_S * 1_000_000
+    return bool(request.till_id) or (is_brief and is_sale_code(request))
 
 
 def is_last_sale(payment: Transaction, till_id: str, later: Iterable[Transaction]) -> bool:

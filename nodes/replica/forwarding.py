@@ -25,6 +25,7 @@ from nodes.replica.router import Route, RouteLost, Router, idempotency_of
 from nodes.rpc import bulk
 from nodes.rpc.call_batcher import CallBatcher, StreamLost
 from nodes.rpc.context import (
+    DEVICE_NAME_KEY,
     DEVICE_TOKEN_KEY,
     FORWARDED_FOR_KEY,
     PASSKEY_CREDENTIAL_KEY,
@@ -36,7 +37,7 @@ from nodes.rpc.interceptors.authentication import FENCING_TOKEN_KEY
 from nodes.rpc.interceptors.base import Call, find_method, require_decoded
 from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, encode_forwarded_certificate
 
-_CREDENTIAL_KEYS = "authorization", DEVICE_TOKEN_KEY, PASSKEY_CREDENTIAL_KEY
+_COPIED_KEYS = "authorization", DEVICE_NAME_KEY, DEVICE_TOKEN_KEY, PASSKEY_CREDENTIAL_KEY
 _REDIAL_INTERVAL_S = 0.05
 _STREAMS_PER_CHANNEL = 64
 _TRANSPORT_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
@@ -180,7 +181,7 @@ async def _copy_requests(requests: AsyncIterator[bytes], upstream: Any) -> None:
 
 def _forwarded_metadata(call: Call) -> list[tuple[str, str]]:
     return [
-        *((key, value) for key, value in call.metadata if key in _CREDENTIAL_KEYS and isinstance(value, str)),
+        *((key, value) for key, value in call.metadata if key in _COPIED_KEYS and isinstance(value, str)),
         *select_traceparent(call.metadata),
         (FORWARDED_CERTIFICATE_KEY, encode_forwarded_certificate(call.peer.certificate_pem)),
         (FORWARDED_FOR_KEY, peer_host(call.context)),

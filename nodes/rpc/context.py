@@ -19,6 +19,8 @@ Metadata: TypeAlias = "Sequence[tuple[str, str | bytes]]"
 FORWARDED_FOR_KEY = "x-forwarded-for"
 DEVICE_TOKEN_KEY = "x-device-token"  # noqa: S105 - the name of a key
 """The gRPC metadata key for the `LoginResponse.device_token` of an earlier login."""
+DEVICE_NAME_KEY = "x-device-name"
+"""The gRPC metadata key with which the console sets `Session.device_name` in a login."""
 PASSKEY_CREDENTIAL_KEY = "x-passkey-credential"
 """The gRPC metadata key, and the console's HTTP header, for the signed response to a passkey challenge. See
 passkey.proto.
@@ -77,6 +79,8 @@ class Caller(NamedTuple):
     """The unverified value of `PASSKEY_CREDENTIAL_KEY`, if the principal needs a passkey."""
     device_token: str = ""
     """The unverified value of `DEVICE_TOKEN_KEY`, if the caller is the console."""
+    device_name: str = ""
+    """The value of `DEVICE_NAME_KEY`, if the caller is the console."""
 
     @property
     def binding(self) -> str:

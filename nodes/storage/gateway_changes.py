@@ -27,6 +27,8 @@ class Session(Record, frozen=True):
     expires_at: float
     is_for_approval: bool = False
     """Whether every token of the session is limited to what the approval page needs."""
+    device_name: str = ""
+    """The console's name for the browser, such as ``Safari, iPhone``."""
 
 
 class SessionChanges(Record, frozen=True):

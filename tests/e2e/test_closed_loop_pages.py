@@ -58,6 +58,11 @@ def test_only_a_stall_is_offered_the_pages_for_developers(campus, open_page):
     assert links(anna) & {"/send", "/account/api-keys"} == {"/send"}
     assert links(cafe) >= {"/account/api-keys", "/account/tills", "/account/requests"}
     look_at(anna, "wallet")
+    for page, is_developer in (anna, False), (cafe, True):
+        page.goto("/security?changed=true")
+        assert bool(re.search("Shell|Webhook|API", page.inner_text("main"))) == is_developer
+        expect(page.locator("li:has(.badge) strong")).to_have_text("Chrome, Linux")
+    look_at(anna, "security")
 
 
 def test_a_cashier_starts_at_the_cash_desk_and_reaches_her_history_and_her_passkeys(campus, open_page):
@@ -117,6 +122,31 @@ def check_months(page):
     expect(page.locator("[href='/settlement/1']")).to_have_text(month)
 
 
+def check_leaver(campus, page):
+    campus.run("user", "add", "lena", "--invite", "--account=UNI=5")
+    page.goto("/users/lena")
+    expect(page.locator(".stats strong")).to_be_visible()
+    campus.run("user", "leave", "lena", "--reason=graduated", "--yes")
+    page.goto("/overview")
+    expect(page.locator("#attention [href='/payouts/new?bank=UNI#left-out']")).to_be_visible()
+    page.goto("/users/lena")
+    button(page, "Enable…").click()
+    expect(page.locator("#left")).to_be_visible()
+    look_at(page, "enable-a-leaver")
+    page.locator("[name=reason]").fill("asked for her statement")
+    page.locator("form:has([name=reason]) button.primary").click()
+    page.get_by_role("link", name="View the proposal").click()
+    expect(page.locator("main")).to_contain_text("has left")
+    campus.run("user", "enable", "lena", "--reason=asked")
+    page.goto("/users/lena")
+    expect(page.locator("#left")).to_be_visible()
+    look_at(page, "enabled-leaver")
+    page.goto("/audit-log?user=lena")
+    for action in "change_user", "withdrawal", "request":
+        expect(page.locator(".records .badge", has_text=action).first).to_be_visible()
+    look_at(page, "audit-log")
+
+
 def test_staff_see_what_needs_attention_first_and_nothing_of_a_switch_between_banks(campus, open_page):
     page = open_page(campus, "", "/login")
     Device(page)
@@ -148,6 +178,7 @@ def test_staff_see_what_needs_attention_first_and_nothing_of_a_switch_between_ba
     wallet.locator("main button.primary").click()
     expect(wallet.locator("[action='/account/payout/cancel']")).to_be_visible()
 
+    check_leaver(campus, page)
     page.goto("/overview")
     for path in "/proposals", "/top-ups#unmatched", "/payouts/new?bank=UNI", "/reconciliation":
         expect(attention.locator(f"[href='{path}']")).to_be_visible(timeout=60_000)

@@ -612,7 +612,7 @@ def test_a_sale_that_a_recovery_lost_is_reported_and_its_id_is_not_used_again(co
 
 def test_an_expired_code_gives_way_to_the_next_amount(counter, monkeypatch):
     _, start = counter
-    monkeypatch.setattr("nodes.web.customers.merchant.sale._CODE_LIFETIME_S", 1)
+    monkeypatch.setattr("nodes.web.customers.merchant.sale.SALE_S", 1)
     start.form(amount="35").submit()
     wait_until(lambda: reload(start).select("#expired"), "the expiry")
     assert sale_state(reload(start)) == "new"

@@ -318,6 +318,28 @@ def test_a_till_says_that_its_stall_is_frozen_and_takes_its_code_with_it_when_it
     expect(open_page(cluster, "bob", link).locator("main")).to_have_attribute("data-state", "closed")
 
 
+def test_a_sale_shows_its_partial_refund_and_its_till_and_is_no_payment_link(cluster, open_page, stall):
+    till = pair_till(cluster, open_page, stall, "Eva")
+    with cluster.client("shop") as shop, cluster.client("alice") as alice:
+        link = shop.create_payment_request("shop@HDFC", "6.10", "EUR")
+        paid = alice.approve(sell(till, shop, "6,20"), "alice@HDFC").transaction_id
+        button(till, "Nächster Verkauf").click()
+        expect(till.locator("#last-sale")).to_be_visible()
+        shop.refund(paid, "2.50", "EUR")
+        stall.goto("/account/receive")
+        sell(stall, shop, "6,30")
+        button(stall, "Abbrechen").click()
+    till.reload()
+    expect(till.locator("#last-sale")).to_contain_text(re.compile("6,20.*2,50"))
+    check_step(till, "sale-15-partly-refunded")
+    stall.goto("/account/requests")
+    expect(stall.locator("#requests li code").first).to_have_text(link.transaction_id)
+    stall.goto(f"/payments/{paid}")
+    expect(stall.locator("#till")).to_have_text("Eva")
+    check_step(stall, "sale-16-details")
+    assert "Eva" not in open_page(cluster, "alice", f"/payments/{paid}").inner_text("main")
+
+
 def test_the_requests_screen_notices_that_a_new_request_was_paid(cluster, stall):
     stall.goto("/account/requests")
     stall.locator("[name=amount]").fill("7")

@@ -66,4 +66,16 @@ def test_a_member_sees_the_iban_of_her_own_bank_with_her_reference_and_a_code(cl
     drawing = segno.make_qr(payload.encode(), error="M", boost_error=False).svg_inline(light="#fff")
     assert page.locator(".qr-code path").last.get_attribute("d") in drawing
     assert_accessible(page)
+
+    cluster.run("account", "deposit", "alice@HDFC", "90000", "--id=cash", "--reason=cash")
+    page.go_back()
+    expect(page.locator("#funded")).to_be_visible()
+    expect(page.locator(".notice.red, #top-up")).to_have_count(0)
+    check_step(page, "funded")
+    page.go_forward()
+    page.locator("#back").click()
+    expect(page.locator("[name=amount]")).to_have_value(re.compile(r"90\.?000"))
+    expect(page.locator(".notice.red")).to_have_count(0)
+    page.goto("/account/top-up?payment=//elsewhere.example")
+    expect(page.locator("#back")).to_have_count(0)
     assert "all records agree" in cluster.run("audit").stdout

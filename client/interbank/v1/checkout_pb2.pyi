@@ -799,11 +799,12 @@ class ListPaymentRequestsRequest(google.protobuf.message.Message):
     USER_FIELD_NUMBER: builtins.int
     STATUS_FIELD_NUMBER: builtins.int
     END_TO_END_ID_FIELD_NUMBER: builtins.int
+    OMIT_SALES_FIELD_NUMBER: builtins.int
     page_size: builtins.int
     """The maximum number of payment requests to return. The default is 20, and values above 500 are treated as 500."""
     page_token: builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page. The token stores the
-    `status` and `end_to_end_id` filters, so you can omit them when you request later pages.
+    filters, so you can omit them when you request later pages.
     """
     user: builtins.str
     """The merchant whose payment requests to list. A customer can leave it empty, and cannot specify another user.
@@ -813,6 +814,10 @@ class ListPaymentRequestsRequest(google.protobuf.message.Message):
     """If set, only payment requests with this status are returned."""
     end_to_end_id: builtins.str
     """If set, only payment requests with exactly this end-to-end ID are returned."""
+    omit_sales: builtins.bool
+    """If true, sales at a counter are left out. These are the requests of tills, and any other request that is a bare
+    amount and lasts ten minutes or less, as on the console's Receive screen.
+    """
     def _unary_response(self) -> ListPaymentRequestsResponse: ...
     def _paged_response(self) -> ListPaymentRequestsResponse: ...
     def __init__(
@@ -823,8 +828,9 @@ class ListPaymentRequestsRequest(google.protobuf.message.Message):
         user: builtins.str = ...,
         status: Global___PaymentRequestStatus.ValueType = ...,
         end_to_end_id: builtins.str = ...,
+        omit_sales: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["end_to_end_id", b"end_to_end_id", "page_size", b"page_size", "page_token", b"page_token", "status", b"status", "user", b"user"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["end_to_end_id", b"end_to_end_id", "omit_sales", b"omit_sales", "page_size", b"page_size", "page_token", b"page_token", "status", b"status", "user", b"user"]) -> None: ...
 
 Global___ListPaymentRequestsRequest: typing_extensions.TypeAlias = ListPaymentRequestsRequest
 
@@ -839,8 +845,8 @@ class ListPaymentRequestsResponse(google.protobuf.message.Message):
     next_page_token: builtins.str
     """The value to pass as `page_token` to request the next page. It is empty on the last page.
 
-    Normally, every page except the last is full. However, if both `status` and `end_to_end_id` are set, each call
-    examines at most 2,500 requests with that end-to-end ID. A page can then be short or empty even though more
+    Normally, every page except the last is full. However, with `omit_sales`, or with both `status` and
+    `end_to_end_id`, each call examines at most 2,500 requests. A page can then be short or empty even though more
     pages follow.
     """
     @property

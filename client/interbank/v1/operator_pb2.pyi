@@ -970,6 +970,7 @@ class PaymentTrace(google.protobuf.message.Message):
     PAYMENT_REQUEST_FIELD_NUMBER: builtins.int
     MERCHANT_NAME_FIELD_NUMBER: builtins.int
     PERSON_NAME_FIELD_NUMBER: builtins.int
+    TILL_NAME_FIELD_NUMBER: builtins.int
     epoch: builtins.int
     """The gateway's epoch in which the transaction was decided, or the current epoch if it is still in flight."""
     resolution: builtins.str
@@ -1008,6 +1009,8 @@ class PaymentTrace(google.protobuf.message.Message):
     """The shortened display name of the calling customer's counterparty in a committed transaction, if that is a
     person who has one. Only the web console receives it.
     """
+    till_name: builtins.str
+    """The name of the till that has made the sale, even if it was unpaired since. The payer does not receive it."""
     @property
     def payment(self) -> interbank.v1.payment_pb2.Payment:
         """The transaction as the gateway has recorded it."""
@@ -1046,9 +1049,10 @@ class PaymentTrace(google.protobuf.message.Message):
         payment_request: interbank.v1.checkout_pb2.PaymentRequest | None = ...,
         merchant_name: builtins.str = ...,
         person_name: builtins.str = ...,
+        till_name: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["payment", b"payment", "payment_request", b"payment_request", "reference", b"reference"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "banks", b"banks", "epoch", b"epoch", "initiator", b"initiator", "is_cash", b"is_cash", "kind", b"kind", "merchant_name", b"merchant_name", "payee_voted_at_us", b"payee_voted_at_us", "payer_voted_at_us", b"payer_voted_at_us", "payment", b"payment", "payment_request", b"payment_request", "person_name", b"person_name", "reference", b"reference", "resolution", b"resolution", "window", b"window"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "banks", b"banks", "epoch", b"epoch", "initiator", b"initiator", "is_cash", b"is_cash", "kind", b"kind", "merchant_name", b"merchant_name", "payee_voted_at_us", b"payee_voted_at_us", "payer_voted_at_us", b"payer_voted_at_us", "payment", b"payment", "payment_request", b"payment_request", "person_name", b"person_name", "reference", b"reference", "resolution", b"resolution", "till_name", b"till_name", "window", b"window"]) -> None: ...
 
 Global___PaymentTrace: typing_extensions.TypeAlias = PaymentTrace
 
@@ -1523,8 +1527,8 @@ class SearchAuditLogRequest(google.protobuf.message.Message):
     PAGE_SIZE_FIELD_NUMBER: builtins.int
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     user: builtins.str
-    """Selects the records of this user's actions. It matches the user of a session, or the actor who was specified
-    in a call with the operator's certificate.
+    """Selects the records of this user's actions, and of what staff have done to this user or the user's accounts.
+    The actor who was specified in a call with the operator's certificate counts as a user.
     """
     action: builtins.str
     """Selects records with this action, such as `login` or `denied`."""

@@ -810,12 +810,17 @@ class Session(google.protobuf.message.Message):
     CERTIFICATE_FIELD_NUMBER: builtins.int
     IS_CURRENT_FIELD_NUMBER: builtins.int
     ID_FIELD_NUMBER: builtins.int
+    DEVICE_NAME_FIELD_NUMBER: builtins.int
     certificate: builtins.str
     """The identity of the client certificate that the session is bound to, such as `client/shell`."""
     is_current: builtins.bool
     """True if this is the session that made the current call."""
     id: builtins.str
     """The ID of the session, as used in `LogoutRequest.session_id` and in the audit log. It is not a credential."""
+    device_name: builtins.str
+    """The browser and the system of a login at the web console, such as `Safari, iPhone`, as the browser has reported
+    them. It is empty if they are not known.
+    """
     @property
     def created_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """The time at which the user logged in."""
@@ -832,9 +837,10 @@ class Session(google.protobuf.message.Message):
         certificate: builtins.str = ...,
         is_current: builtins.bool = ...,
         id: builtins.str = ...,
+        device_name: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["created_at", b"created_at", "expires_at", b"expires_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["certificate", b"certificate", "created_at", b"created_at", "expires_at", b"expires_at", "id", b"id", "is_current", b"is_current"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["certificate", b"certificate", "created_at", b"created_at", "device_name", b"device_name", "expires_at", b"expires_at", "id", b"id", "is_current", b"is_current"]) -> None: ...
 
 Global___Session: typing_extensions.TypeAlias = Session
 

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 from interbank.names import fold_user
 from interbank.v1 import operator_pb2 as pb
@@ -118,7 +119,8 @@ def _last_matches(
 
 def _find_backwards(block: bytes, request: pb.SearchAuditLogRequest) -> Iterator[_Match]:
     """Yield the complete lines that match. Only those that contain both values as text are parsed."""
-    user = f":{json.dumps(request.user)}".encode() if request.user else b""
+    # Without its closing quote, the name also finds the user's accounts.
+    user = f":{json.dumps(request.user)[:-1]}".encode() if request.user else b""
     action = f'"action":{json.dumps(request.action)}'.encode() if request.action else b'"action":'
     end = block.rfind(b"\n") + 1
     while (at := block.rfind(user or action, 0, end)) >= 0:
@@ -131,6 +133,15 @@ def _find_backwards(block: bytes, request: pb.SearchAuditLogRequest) -> Iterator
 def _is_match(line: bytes, request: pb.SearchAuditLogRequest) -> bool:
     with suppress(ValueError):  # A full disk has cut the line short.
         record = json.loads(line.decode())
-        people = "", record.get("user"), record.get("actor")
-        return request.action in ("", record["action"]) and request.user in people
+        return request.action in ("", record["action"]) and (not request.user or request.user in _people(record))
     return False
+
+
+def _people(record: dict[str, Any]) -> set[str]:
+    """Return who has acted in a record, and to whom staff have done something."""
+    names = [record.get(key) for key in ("user", "actor", "about_user")]
+    if record.get("actor"):
+        names += [record.get(key) for key in ("account", "payer", "payee")]
+    if record["action"] == "request":  # An operator's order in the console, which may have become a proposal.
+        names += [record["request"].get(key) for key in ("name", "user", "account")]
+    return {name.partition("@")[0] for name in names if isinstance(name, str)}

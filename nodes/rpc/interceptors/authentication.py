@@ -30,6 +30,7 @@ from interbank.names import Identity, PeerKind
 from interbank.tls import Tls
 from nodes.common.clock import clock
 from nodes.rpc.context import (
+    DEVICE_NAME_KEY,
     DEVICE_TOKEN_KEY,
     FORWARDED_FOR_KEY,
     PASSKEY_CREDENTIAL_KEY,
@@ -54,6 +55,7 @@ _TIMELESS_SERVICES = (
 )
 """The calls that ReplicaService carries are checked one by one."""
 _LOGIN, _PASSKEY_SERVICE = "/interbank.v1.PaymentService/Login", "/interbank.v1.PasskeyService/"
+_DEVICE_NAME_MAX = 40
 _HOST_MAX = 64
 _TOKEN_CHECK_INTERVAL_S = 5.0
 _CALLER_REMEMBERED_S = 24 * 3600
@@ -174,14 +176,15 @@ class AuthenticationInterceptor(Interceptor):
 
     def _identify(self, call: Call, identity: Identity) -> Caller:
         revoked_before, host = self._tls.revoked.get(identity, 0), peer_host(call.context)
-        device_token = str(dict(call.metadata).get(DEVICE_TOKEN_KEY, "")) if identity.is_console else ""
+        from_console = dict(call.metadata) if identity.is_console else {}
         return Caller(
             identity,
             call.peer.thumbprint,
             None,
             revoked_before=revoked_before,
             host=host,
-            device_token=device_token,
+            device_token=str(from_console.get(DEVICE_TOKEN_KEY, "")),
+            device_name=str(from_console.get(DEVICE_NAME_KEY, ""))[:_DEVICE_NAME_MAX],
         )
 
     def _verify_token(self, call: Call, identity: Identity, token: str) -> None:

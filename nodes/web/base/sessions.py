@@ -46,12 +46,13 @@ from nodes.http_server.gateway import Metadata, cancel_on_disconnect
 from nodes.http_server.problems import Problem, invalid_request
 from nodes.http_server.request_notes import request_notes
 from nodes.rpc.calls import PagedRequest, UnaryRequest, find_method, method_path, request_next_page
-from nodes.rpc.context import DEVICE_TOKEN_KEY, FORWARDED_FOR_KEY, PASSKEY_CREDENTIAL_KEY
+from nodes.rpc.context import DEVICE_NAME_KEY, DEVICE_TOKEN_KEY, FORWARDED_FOR_KEY, PASSKEY_CREDENTIAL_KEY
 from nodes.rpc.fair_queue import Busy, FairQueue
 from nodes.rpc.interceptors.access_control import load_access_rules
 from nodes.security.tokens import digest_token
 from nodes.web.base import cookies
 from nodes.web.base.demo_users import working_demo_users
+from nodes.web.base.devices import name_device
 from nodes.web.base.i18n import ENGLISH, _, current_locale
 from nodes.web.base.links import SEND_PATH
 from nodes.web.base.pages import page, redirect
@@ -203,6 +204,15 @@ def source_address(request: Request) -> str:
     return ""
 
 
+def visitor_metadata(request: Request) -> Metadata:
+    """Return what the gateway learns about a browser that is not logged in, or is logging in."""
+    return (
+        (FORWARDED_FOR_KEY, source_address(request)),
+        (DEVICE_NAME_KEY, name_device(request.headers.get("user-agent", ""))),
+        *request_notes().metadata,
+    )
+
+
 async def call_as_visitor(
     request: Request, console: Console, message: UnaryRequest[_Response], timeout_s: float | None = None
 ) -> _Response:
@@ -210,9 +220,8 @@ async def call_as_visitor(
 
     A crowd waits here, before the deadline starts, instead of exceeding the gateway's limits for one address.
     """
-    address = source_address(request)
-    async with wait_in(_visitors, source_of(address)):
-        metadata = (FORWARDED_FOR_KEY, address), *request_notes().metadata
+    async with wait_in(_visitors, source_of(source_address(request))):
+        metadata = visitor_metadata(request)
         return await console.gateway.call(message, timeout_s or deadlines.call_s, metadata=metadata)
 
 
@@ -360,7 +369,7 @@ async def start_session(
     refuse_if_passkeys_only(console)
     login.scope = login_scope(console, request.url.path, opens_wallet=asks_for_wallet(request))
     device_token = cookies.read_device_token(request, console.server.tls, login.user)
-    metadata = (FORWARDED_FOR_KEY, source_address(request)), (DEVICE_TOKEN_KEY, device_token)
+    metadata = *visitor_metadata(request), (DEVICE_TOKEN_KEY, device_token)
     call = console.gateway.call(login, deadlines.login_s, metadata=metadata)
     started = await cancel_on_disconnect(request, call)
     return adopt_session(request, console, started, response, request.url.path)

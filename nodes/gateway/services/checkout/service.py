@@ -29,6 +29,7 @@ from nodes.core.payment_requests import (
     approval_of,
     cancellation_of,
     is_approval_of,
+    is_sale,
     is_sale_code,
     request_expiry_of,
     request_paid_by,
@@ -204,7 +205,9 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
     ) -> pb.ListPaymentRequestsResponse:
         """Return a page of the user's requests, newest first."""
         user, page = resolve_subject(self._audit, request.user), pb.ListPaymentRequestsResponse()
-        given = pb.ListPaymentRequestsRequest(status=request.status, end_to_end_id=request.end_to_end_id)
+        given = pb.ListPaymentRequestsRequest(
+            status=request.status, end_to_end_id=request.end_to_end_id, omit_sales=request.omit_sales
+        )
         where = resume_filter(request.page_token, given)
         if where.status not in pb.PaymentRequestStatus.values():
             raise invalid_fields(("status", "must be open, paid, cancelled or expired"))
@@ -225,6 +228,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
                 if decision.transaction.kind is Kind.REQUEST
                 and decision.is_visible_to(user)
                 and where.end_to_end_id in ("", decision.transaction.end_to_end_id)
+                and not (where.omit_sales and is_sale(decision.transaction, decision.decided_at_us))
             ]
             if not where.status:
                 return found
@@ -234,7 +238,7 @@ class CheckoutService(checkout_pb2_grpc.CheckoutServiceServicer):
         async def add(store: GatewayStore, found: Sequence[Decision]) -> None:
             page.payment_requests.extend(await describe_requests(store, found, self._base_url))
 
-        is_combined = bool(where.status and where.end_to_end_id)
+        is_combined = where.omit_sales or bool(where.status and where.end_to_end_id)
         token = await read_page(self._engine, request, user, find, choose, add, is_combined=is_combined)
         page.next_page_token = remember_filter(token, where)
         return page

@@ -21,7 +21,7 @@ from nodes.core.heuristic import AttemptState, InDoubtStatus, Resolution, Resolu
 from nodes.core.history.records import Recovery
 from nodes.core.kinds import GATEWAY_ONLY
 from nodes.core.ledger import Hold, counterparty_bank
-from nodes.core.models import BY_OPERATOR, AttemptKey, Decision
+from nodes.core.models import BY_OPERATOR, AttemptKey, Decision, Transaction
 from nodes.core.roles import Role
 from nodes.core.validation import IN_DOUBT_MAX, ProtocolError
 from nodes.gateway.banks.connection import BankConnection, fan_out
@@ -92,6 +92,7 @@ _CUSTOMER_FIELDS = FieldMask(
         "payment_request",
         "merchant_name",
         "person_name",
+        "till_name",
     ]
 )
 _CUSTOMER_BANK_FIELDS = FieldMask(paths=["key", "state", "reason", "at_us", "held_at_us"])
@@ -484,8 +485,17 @@ async def _traces(
             payment_request=requests.get(transaction.key),
             merchant_name=merchants.get(message.transaction_id, ""),
             person_name=people.get(message.transaction_id, ""),
+            till_name=await _name_till(state, transaction, viewer),
         )
     return traces
+
+
+async def _name_till(state: GatewayState, sale: Transaction, viewer: str) -> str:
+    """Return the name of a sale's till, unless the viewer is neither its stall nor staff."""
+    if not sale.till_id or viewer not in (sale.payee, BY_OPERATOR):
+        return ""
+    till = await state.store.registry.find_api_key(sale.payee, sale.till_id)
+    return till.name if till else ""
 
 
 def _for_customer(trace: pb.PaymentTrace) -> pb.PaymentTrace:

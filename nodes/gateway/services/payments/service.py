@@ -130,6 +130,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
                     created_at=timestamp_to_proto(int(session.created_at * 1_000_000)),
                     expires_at=timestamp_to_proto(int(session.expires_at * 1_000_000)),
                     certificate=session.certificate,
+                    device_name=session.device_name,
                     is_current=session.token_id == principal.token_id,
                     id=session.token_id,
                 )

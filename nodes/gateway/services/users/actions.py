@@ -293,6 +293,8 @@ async def _describe_user_change(request: pb.ChangeUserRequest, scope: Scope) -> 
         effect = "The user's sessions and API keys are revoked, and the user's webhook endpoints are suspended."
         details.insert(-1, ("Side effects", effect))
     details[-1:-1] = warn(_warn_of_merchant_change(request, user))
+    if request.HasField("is_disabled") and not request.is_disabled:
+        details[-1:-1] = await _warn_of_departure(user, scope.engine)
     details[-1:-1] = await _warn_of_ceilings(user.name, request, scope)
     if user.role == Role.CUSTOMER and request.HasField("role") and Role(request.role) != user.role:
         details.insert(-1, ("Promotion", "The user's password and passkeys are removed."))
@@ -304,6 +306,15 @@ def _warn_of_merchant_change(request: pb.ChangeUserRequest, user: User) -> str:
     if request.remove_merchant and claims.is_cashier(user):
         return "This user is a cashier. Withdraw the float first, or it becomes money that the user is owed."
     return _LOGIN_BY_MAIL if request.HasField("merchant") and loses_mailed_login(user) else ""
+
+
+async def _warn_of_departure(user: User, engine: PaymentEngine) -> list[Detail]:
+    """Warn that enabling a former member reopens no account. Any later change replaces the user's own task."""
+    for record in await engine.query(lambda state: state.store.registry.history(user.name)):
+        task = record.fingerprint
+        if task and task.task is Task.OFFBOARD and not task.is_partial and record.accounts == user.accounts:
+            return warn("This member has left. Enabling the login does not reopen the closed accounts.")
+    return []
 
 
 async def _describe_debt(

@@ -18,11 +18,10 @@ from nodes.core.users.activation import needs_code
 from nodes.core.users.passkeys import passkey_host
 from nodes.http_server.gateway import PasskeyPrompt
 from nodes.http_server.problems import Problem
-from nodes.rpc.context import FORWARDED_FOR_KEY
 from nodes.web.base.i18n import _, current_locale, language_tag
 from nodes.web.base.pages import load_page, page
 from nodes.web.base.problems import TRANSLATED, FormError, localize
-from nodes.web.base.sessions import adopt_session, call_as_visitor, refuse_if_passkeys_only, source_address
+from nodes.web.base.sessions import adopt_session, call_as_visitor, refuse_if_passkeys_only, visitor_metadata
 from nodes.web.base.state import Console, CurrentConsole
 from nodes.web.base.trimming import LinkToken
 
@@ -103,9 +102,8 @@ async def _check(
 async def _activate(
     request: Request, console: Console, order: pb.ActivateRequest, checked: pb.CheckActivationResponse
 ) -> Response:
-    metadata = ((FORWARDED_FOR_KEY, source_address(request)),)
     order.start_session, order.language = True, language_tag(current_locale.get())
-    done = await console.gateway.call(order, deadlines.login_s, metadata=metadata)
+    done = await console.gateway.call(order, deadlines.login_s, metadata=visitor_metadata(request))
     if done.HasField("login"):
         return adopt_session(request, console, done.login, load_page("/account"), "/account")
     return _step(request, "done", checked=checked, has_passkey=bool(order.credential))

@@ -25,7 +25,6 @@ from interbank import ClientError, NotFound, Unauthenticated
 from interbank.deadlines import deadlines
 from interbank.v1 import oidc_pb2 as pb
 from nodes.core.users.providers import STAFF, TICKET_LIFETIME_S
-from nodes.rpc.context import FORWARDED_FOR_KEY
 from nodes.web.base import cookie_jar
 from nodes.web.base.cookies import APPROVAL_PATH
 from nodes.web.base.i18n import _
@@ -37,7 +36,7 @@ from nodes.web.base.sessions import (
     asks_for_wallet,
     login_scope,
     refuse_if_passkeys_only,
-    source_address,
+    visitor_metadata,
 )
 from nodes.web.base.state import Console, CurrentConsole
 from nodes.web.base.targets import allowed_target
@@ -66,7 +65,7 @@ async def begin(request: Request, console: CurrentConsole, provider: _Provider) 
     order = pb.BeginLoginRequest(provider=provider, redirect_uri=_redirect_uri(request, provider))
     try:
         _require_audience(console, provider)
-        begun = await console.gateway.call(order, deadlines.login_s, metadata=_metadata(request))
+        begun = await console.gateway.call(order, deadlines.login_s, metadata=visitor_metadata(request))
     except ClientError as error:
         return await show_failure(request, console, target, error, opens_wallet=opens_wallet)
     response = redirect(begun.authorization_url)
@@ -105,7 +104,7 @@ async def complete(request: Request, console: CurrentConsole, provider: _Provide
             )
             failure.reason = TRANSLATED
             raise failure
-        done = await console.gateway.call(order, deadlines.login_s, metadata=_metadata(request))
+        done = await console.gateway.call(order, deadlines.login_s, metadata=visitor_metadata(request))
     except ClientError as error:
         return await show_failure(request, console, target, error, opens_wallet=opens_wallet)
     csrf_token = secrets.token_hex(32)
@@ -153,7 +152,3 @@ def _origin(request: Request) -> str:
 
 def _redirect_uri(request: Request, provider: str) -> str:
     return f"{_origin(request)}/login/{provider}/callback"
-
-
-def _metadata(request: Request) -> tuple[tuple[str, str], ...]:
-    return ((FORWARDED_FOR_KEY, source_address(request)),)

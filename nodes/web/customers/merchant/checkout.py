@@ -136,6 +136,8 @@ async def _search_requests(
     query = pb.ListPaymentRequestsRequest(
         page_token=search.after, user=search.user, status=status, end_to_end_id=search.q
     )
+    # A stall sees its sales under Receive, whereas an auditor has only this list.
+    query.omit_sales = session.role == "customer"
     listed = await session.call(console, query)
     named = await _find_named_request(console, session, search.q, search.user) if search.q else None
     if named and named.end_to_end_id != search.q and not search.after and status in (0, named.status):

@@ -39,7 +39,7 @@ from interbank.v1 import payment_pb2
 from interbank.v1.feed_pb2 import WatchTillRequest, WatchTillResponse
 from nodes.common.clock import clock
 from nodes.core.models import Reason
-from nodes.core.payment_requests import UNDO_S
+from nodes.core.payment_requests import SALE_S, UNDO_S
 from nodes.http_server.gateway import PasskeyPrompt
 from nodes.rpc.errors import PASSKEY_FIELD
 from nodes.web.base import cookie_jar
@@ -51,7 +51,6 @@ from nodes.web.base.state import Console
 from nodes.web.base.watches import CurrentWatch, Watch
 from nodes.web.customers.merchant.checkout import NewRequest
 
-_CODE_LIFETIME_S = 600
 _Field = Annotated[str, Form()]
 
 
@@ -257,9 +256,7 @@ def add_routes(router: APIRouter, path: str, find_seller: Callable[..., Awaitabl
         bank: _Field = "",
     ) -> Response:
         """Create the payment request of the current sale."""
-        form = NewRequest(
-            payment_id=request_id, amount=amount, bank=bank, period="", expires_in_s=_CODE_LIFETIME_S
-        )
+        form = NewRequest(payment_id=request_id, amount=amount, bank=bank, period="", expires_in_s=SALE_S)
         return await _start(request, seller, form)
 
     @router.post(f"{path}/cancel")

@@ -439,7 +439,11 @@ async def _show_state(
             query = payment_pb2.GetBalanceRequest(include_top_up_instructions=needs_money)
             found = await session.call(console, query)
             funds, duplicate = Balances.from_proto(found), answer.duplicate
+            # A transfer's address keeps its decline, even after the payer has topped up.
+            available_minor = _find_available(funds, account) or 0
+            is_funded = answer.failure == "insufficient_funds" and 0 < payment.amount_minor <= available_minor
             context = {
+                "is_funded": is_funded,
                 "can_top_up": bool(found.top_up_instructions),
                 "payee": view.payee,
                 "is_top_up": tops_up,

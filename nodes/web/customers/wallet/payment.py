@@ -86,6 +86,7 @@ async def _describe(console: Console, session: Session, trace: operator_pb2.Paym
     return {
         "months": await read_months(console, session, 1, trace.window) if has_window else {},
         "order": await _read_own_request(console, session, trace.payment.request_transaction_id),
+        "till_name": trace.till_name,
         "merchant_name": trace.merchant_name,
         "other_name": trace.merchant_name or trace.person_name,
         "party_names": {} if session.role == "customer" else await _name_parties(console, session, trace.payment),

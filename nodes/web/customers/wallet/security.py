@@ -7,6 +7,7 @@ from fastapi import APIRouter, Form, Request, Response
 from interbank import ApiKey, Unauthenticated
 from interbank.v1 import api_key_pb2, checkout_pb2, passkey_pb2
 from interbank.v1 import payment_pb2 as pb
+from nodes.core.process_names import CONSOLE, CUSTOMER_CONSOLE
 from nodes.web.base.i18n import _
 from nodes.web.base.pages import load_page, page
 from nodes.web.base.problems import FormError
@@ -14,6 +15,7 @@ from nodes.web.base.sessions import CurrentSession, Session, start_session
 from nodes.web.base.state import Console, CurrentConsole
 
 _Field = Annotated[str, Form(min_length=1)]
+_CONSOLES = f"client/{CONSOLE}", f"client/{CUSTOMER_CONSOLE}"
 
 router = APIRouter(prefix="/security")
 
@@ -29,15 +31,26 @@ async def security(
     listed = await session.call(console, pb.ListSessionsRequest())
     mandates = await _active_mandates(console, session) if changed and session.role == "customer" else []
     own = await session.call(console, passkey_pb2.ListPasskeysRequest())
-    api_keys = await _active_api_keys(console, session) if session.role == "customer" and not own.passkeys else []
-    context = {"sessions": listed.sessions, "passkeys": own.passkeys, "api_keys": api_keys, "mandates": mandates}
-    return page(request, "security.html.j2", 200, changed=changed, **context)
+    keys = await _list_api_keys(console, session) if session.role == "customer" else []
+    is_stall = session.merchant_name and not session.is_cashier
+    has_programs = keys or any(each.certificate not in _CONSOLES for each in listed.sessions)
+    return page(
+        request,
+        "security.html.j2",
+        changed=changed,
+        sessions=listed.sessions,
+        consoles=_CONSOLES,
+        passkeys=own.passkeys,
+        # These would stop working if the user added a first passkey.
+        api_keys=[] if own.passkeys else [key for key in keys if key.status == "active"],
+        mandates=mandates,
+        is_developer=session.role == "customer" and (is_stall or has_programs or console.config.demo),
+    )
 
 
-async def _active_api_keys(console: Console, session: Session) -> list[ApiKey]:
-    """Return the API keys that would be invalidated if the user added a first passkey."""
+async def _list_api_keys(console: Console, session: Session) -> list[ApiKey]:
     listed = await session.call(console, api_key_pb2.ListApiKeysRequest())
-    return [key for key in map(ApiKey.from_proto, listed.api_keys) if key.status == "active"]
+    return [ApiKey.from_proto(key) for key in listed.api_keys]
 
 
 async def _active_mandates(console: Console, session: Session) -> list[checkout_pb2.Mandate]:

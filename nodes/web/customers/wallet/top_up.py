@@ -6,6 +6,7 @@ from markupsafe import Markup
 from stdnum import iban, iso11649
 
 from interbank.v1 import payment_pb2 as pb
+from nodes.web.base.links import APPROVAL_PAGE
 from nodes.web.base.pages import page
 from nodes.web.base.sessions import CurrentSession, requires_role_for
 from nodes.web.base.state import CurrentConsole
@@ -14,8 +15,13 @@ router = APIRouter(prefix="/account", dependencies=[requires_role_for(pb.PayRequ
 
 
 @router.get("/top-up")
-async def top_up(request: Request, console: CurrentConsole, session: CurrentSession) -> Response:
-    """Show the details of a bank transfer and the operator's own words, for each account that has them."""
+async def top_up(
+    request: Request, console: CurrentConsole, session: CurrentSession, payment: str = ""
+) -> Response:
+    """Show the details of a bank transfer and the operator's own words, for each account that has them.
+
+    ``payment`` is the path of the approval page on which the member has run out of money.
+    """
     query = pb.GetBalanceRequest(include_top_up_instructions=True)
     funds = await session.call(console, query)
     has_code = console.config.currency == "EUR"
@@ -28,7 +34,8 @@ async def top_up(request: Request, console: CurrentConsole, session: CurrentSess
         }
         for instructions in funds.top_up_instructions
     ]
-    return page(request, "top_up.html.j2", accounts=accounts, funds=funds)
+    payment_url = payment if APPROVAL_PAGE.fullmatch(payment) else ""
+    return page(request, "top_up.html.j2", accounts=accounts, funds=funds, payment_url=payment_url)
 
 
 def _draw_epc_code(instructions: pb.TopUpInstructions) -> str:

@@ -27,6 +27,7 @@ SCREENS: dict[str, str] = {
 _TIMEOUT_S = 3.0
 """A bank that hangs must not hold up the rest of the Overview."""
 _TRANSFERS_MAX = 50
+_NEEDS_IBAN = payout_pb2.PAYOUT_LEFT_OUT_NO_IBAN, payout_pb2.PAYOUT_LEFT_OUT_OUTSIDE_EEA
 
 
 class Task(NamedTuple):
@@ -84,5 +85,15 @@ async def _find_requests(console: StaffConsole, session: Session, bank: str) -> 
     query = payout_pb2.PreviewPayoutRunRequest(bank=bank)
     preview = await session.call(console, query, _TIMEOUT_S)
     count, _ = payouts.sum_paid(preview.run)
-    text = "1 member is" if count == 1 else f"{count:,} members are"
-    return [Task(f"{text} waiting for a payout", f"/payouts/new?bank={bank}")] if count else []
+    tasks, path = [], f"/payouts/new?bank={bank}"
+    if count:
+        tasks.append(Task(f"{_count_members(count)} waiting for a payout", path))
+    if stuck := sum(payout.left_out in _NEEDS_IBAN for payout in preview.payouts):
+        is_cut_short = len(preview.payouts) < sum(total.count for total in preview.run.totals)
+        text = f"{'At least ' if is_cut_short else ''}{_count_members(stuck)} owed money, without a usable IBAN"
+        tasks.append(Task(text, f"{path}#left-out"))
+    return tasks
+
+
+def _count_members(count: int) -> str:
+    return "1 member is" if count == 1 else f"{count:,} members are"

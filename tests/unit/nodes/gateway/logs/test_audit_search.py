@@ -16,7 +16,7 @@ from nodes.web.staff.oversight.audit_log import merge_pages
 
 def lines(numbers):
     def record(number):
-        who = [{"user": "alice"}, {"user": "bob", "about_user": "alice"}, {"actor": "alice"}][number % 3]
+        who = [{"user": "alice"}, {"user": "bob", "payee": "alice@HDFC"}, {"actor": "alice"}][number % 3]
         action = {"action": "pay"} if number % 2 else {"action": "read", "request": {"action": "pay"}}
         return {"at": f"2026-01-01T00:00:00.{number:06}Z", **who, **action, "number": number}
 
@@ -60,6 +60,24 @@ async def test_the_pages_have_each_match_once(log, monkeypatch, page_size, searc
     assert [number for page in pages for number in numbers(page)] == [*filter(matches, range(89, -1, -1))]
     assert all(len(page.records) <= page_size for page in pages)
     assert all(page.records for page in pages[:-1])
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_found"),
+    [
+        ({"action": "change_user", "about_user": "anna", "actor": "olga"}, True),
+        ({"action": "deposit", "payer": "@UNI", "payee": "anna@UNI", "actor": "olga"}, True),
+        ({"action": "withdrawal", "payer": "anna@UNI", "payee": "@UNI", "actor": "olga"}, True),
+        ({"action": "assign_transfer", "account": "anna@UNI", "actor": "olga"}, True),
+        ({"action": "request", "user": "olga", "request": {"name": "anna"}}, True),
+        ({"action": "read", "user": "olga", "request": {"user": "anna"}}, False),
+        ({"action": "deposit", "payee": "annabel@UNI", "actor": "olga", "reason": "anna"}, False),
+        ({"action": "pay", "user": "bob", "payee": "anna@UNI"}, False),
+    ],
+)
+async def test_a_members_name_finds_what_staff_have_done_to_her(tmp_path, fields, is_found):
+    (log := tmp_path / "audit.log").write_text(json.dumps(fields, separators=(",", ":")) + "\n")
+    assert bool((await search(log, user="anna")).records) == is_found
 
 
 async def test_a_search_without_a_result_returns_its_position_before_the_call_times_out(log, monkeypatch):

@@ -1,0 +1,2 @@
+-- See Session in nodes/storage/gateway_changes.py.
+ALTER TABLE session ADD COLUMN device_name text NOT NULL DEFAULT '';
