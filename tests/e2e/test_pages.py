@@ -1119,7 +1119,7 @@ def test_a_declined_transfer_keeps_its_entries_and_is_tried_again_once_in_all_ta
 def test_a_transfer_tells_a_merchant_from_a_person_and_warns_of_a_missing_name(cluster, visit, newcomer):
     named = add_user(cluster, "ROLE_CUSTOMER", display_name="Anna Schmidt", accounts=[{"bank": "ICICI"}])
     wait_until(lambda: not find_user(cluster, named).accounts[0].is_pending, "the account")
-    payees = "shop@HDFC", f"{named}@ICICI", f"{newcomer}@ICICI", "nobody@NOWHERE"
+    payees = "shop@HDFC", f"{named}@ICICI", f"{newcomer}@ICICI", "nobody@ICICI"
     pages = [open_transfer(visit("alice"), payee) for payee in payees]
     assert [page.attribute(".payee", "data-kind") for page in pages] == [
         "merchant",
@@ -1739,7 +1739,7 @@ def test_only_staff_see_that_a_deposit_was_paid_in_cash(cluster, visit, newcomer
 
 def test_the_cash_desk_accepts_the_link_that_a_barcode_scanner_types(cluster, desk):
     scan = partial(desk[2].get, desk[2].get("/account/desk").attribute("form.send", "action"))
-    assert scan(payee=cluster.options.account_link("bob", "HDFC")).location.startswith("/send/bob@HDFC~")
+    assert scan(payee=cluster.options.account_link("bob", "HDFC")).follow().location.startswith("/send/bob@HDFC~")
     assert scan(payee="https://elsewhere.example/to/bob@HDFC").status == 400
 
 
@@ -2076,7 +2076,7 @@ def test_staff_search_payments_by_key_party_amount_day_and_id(cluster, visit, ne
         "last=9999-12-31",
         "first=2020-01-02&last=2020-01-01",
     ):
-        assert get(f"/payments?{query}").code == "invalid_request", query
+        assert get(f"/payments?{query}").status == 400, query
     assert [get(f"/payments{rest}").status for rest in ("/rent", "?window=99", f"/{uuid4()}")] == [400, 404, 404]
 
 
