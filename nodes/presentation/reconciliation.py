@@ -40,7 +40,8 @@ LINES: dict[str, Wording] = {
     "bank_debts": Wording(
         "owed",
         "Debts to other banks",
-        "Less what they owe you. Mark each transfer that settles them on your statement, or it counts twice.",
+        "Less what they owe you. Mark each transfer that settles them, or it counts twice. You find it under"
+        ' "Money out of the bank account" or "Transfers not yet credited".',
         "banks",
     ),
     "real_account": Wording("held", "Bank account", "Compare it with your bank's own statement.", "account"),

@@ -16,7 +16,7 @@ from tests.support import camt
 from tests.support.browser import Device, button, confirm, look_at
 from tests.support.running_cluster import call
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(400)]
 
 INIT = "init", "--name=Campus Pay", "--currency=EUR", "--time-zone=UTC", "--bank=UNI", "--bank=ART", "--free-ports"
 IBANS = {"UNI": camt.IBAN, "ART": "AT611904300234573201"}
