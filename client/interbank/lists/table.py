@@ -31,6 +31,8 @@ _TOTAL = re.compile(
     r"|(ins)?gesamt(betrag|ergebnis)?|ergebnis)([\s:(].*)?",
     re.IGNORECASE,
 )
+_OWNER = re.compile(r"[\w.@:-]*\w|(IBAN:? ?)?[A-Z]{2}[0-9]{2}[\w\s]+", re.IGNORECASE)
+"""A user name, an account or an IBAN."""
 _WORD = re.compile(r"[^\W\d]{4}")
 
 
@@ -111,8 +113,7 @@ class Table:
         required = self._layout.required
         is_complete = len(values) > 1 and values.keys() >= {*required}
         owner, amount = values.get(required[0], ""), values.get(self._layout.amount, "")
-        is_plausible = not _WORD.search(amount) if amount else " " not in owner
-        if is_complete and is_plausible and not owner.endswith(":"):
+        if is_complete and _OWNER.fullmatch(owner) and not _WORD.search(amount):
             problem = f"this row is above the header in line {self.header_line}: move it below, or remove it"
             raise ListError(row.line, problem)
         self.warnings.append(f"line {row.line} is read as a title: {quote(next(filter(None, row.cells)))}")
