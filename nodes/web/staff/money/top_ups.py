@@ -27,7 +27,7 @@ from nodes.bank_statements.archives import UPLOAD_BYTES_MAX, File
 from nodes.bank_statements.upload import read_upload
 from nodes.core.closed_loop.bank_transfers import Disposition, State
 from nodes.core.models import Kind
-from nodes.spreadsheets.funding_file import read_funding_file
+from nodes.spreadsheets.funding_file import parse_reason, read_funding_file
 from nodes.web.base.amounts import explain_amount, read_amount
 from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import page
@@ -154,7 +154,11 @@ async def _run_batch(request: Request, console: Console, session: Session) -> Re
     kind = Kind.WITHDRAWAL if form.get("kind") == "withdrawal" else Kind.DEPOSIT
     name, reason = (str(form.get(field, "")).strip() for field in ("name", "reason"))
     if not name:
-        raise InvalidArgument("give the list a name")
+        raise FormError("give the list a name", "name")
+    try:
+        reason = parse_reason(reason)
+    except ValueError as error:
+        raise FormError(str(error).replace("the reason", "the text for the members", 1), "reason") from None
     upload, config = await read_list_form(form), console.config
     try:
         file = await asyncio.to_thread(
