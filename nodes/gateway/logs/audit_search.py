@@ -143,5 +143,5 @@ def _people(record: dict[str, Any]) -> set[str]:
     if record.get("actor"):
         names += [record.get(key) for key in ("account", "payer", "payee")]
     if record["action"] == "request":  # An operator's order in the console, which may have become a proposal.
-        names += [record["request"].get(key) for key in ("name", "user", "account")]
+        names += [record.get("request", {}).get(key) for key in ("name", "user", "account")]
     return {name.partition("@")[0] for name in names if isinstance(name, str)}
