@@ -248,6 +248,8 @@ class Model:
     """The IDs of the payouts' withdrawals, and of the deposits that put payouts back."""
     resolved: dict[Payout, tuple[str, int]] = field(default_factory=dict)
     """What staff have done about a payout (put back, cash or transfer), and the window that was open then."""
+    closed_at_us: dict[int, int] = field(default_factory=dict)
+    """The time at which each window has closed."""
 
     def reconcile(self, bank: str, last_day: date, last_sequence: int, window: int) -> Counter[str]:
         """Return the amount of each line. For the present, ``window`` is 0."""
@@ -319,7 +321,11 @@ class Model:
                 lines["CASH_IN_OFFICE"] -= amount_minor
             elif (
                 recall_days.get(row.entry.key, date.max) <= last_day
-                or (row.disposition and not row.is_dismissed_after_recall)
+                or (
+                    row.disposition
+                    and not row.is_dismissed_after_recall
+                    and not self._is_repaid_later(row, window)
+                )
                 or row.entry.kind in ("returned by hand", "returned payout")
             ):
                 lines["OTHER_CREDITS"] += amount_minor
@@ -335,6 +341,11 @@ class Model:
         ]
         settlements = [settlement for settlement in self.settlements if settlement.sequence <= last_sequence]
         return Debts(bank, payments, settlements, self.closes)
+
+    def _is_repaid_later(self, row: Row, window: int) -> bool:
+        """Return whether a dismissed credit was still owed at a window's close."""
+        is_repaid = row.disposition in ("SENT_BACK", "DEPOSITED_BY_HAND")
+        return bool(window) and is_repaid and row.answers[0][0] > self.closed_at_us[window]
 
     def _add_payouts(self, lines: Counter[str], booked: Iterable[Entry], window: int) -> set[Payout]:
         """Add the payouts that staff have paid by hand, and return those whose debits can be recognized."""

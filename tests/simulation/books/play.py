@@ -101,6 +101,7 @@ class Play(Uploads):
         windows = cluster.call("ListWindows", page_size=1000).windows
         windows = [window for window in windows if window.HasField("closed_at") and not window.is_recovered]
         closed = [(window.number, self._last_days[window.number], window.until_sequence) for window in windows]
+        model.closed_at_us = {window.number: window.closed_at.ToMicroseconds() for window in windows}
         model.settlements = checks.read_settlements(cluster)
         model.closes = {
             it.number: Close(it.until_sequence, it.closed_at.ToDatetime(ZONE).date()) for it in windows

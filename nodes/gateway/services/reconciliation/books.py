@@ -69,6 +69,11 @@ class Cut(NamedTuple):
         """The last date of the entries that count. The present includes those that a bank has dated ahead."""
         return (self.last_day if self.window.closed_at_us else date.max).isoformat()
 
+    @property
+    def until_us(self) -> int:
+        """The time up to which staff's answers count, if they record that money has moved."""
+        return self.window.closed_at_us or 2**62
+
 
 class RealMoney(NamedTuple):
     """The real account at a cut, or None before its first statement, with the corrections that count."""
@@ -228,7 +233,7 @@ class Books:
     def payout_scope(self) -> PayoutScope:
         """What decides how much is owed for each payout."""
         cut = self.cut
-        return PayoutScope(cut.bank, cut.last_booking_date, cut.window.until, cut.window.closed_at_us or 2**62)
+        return PayoutScope(cut.bank, cut.last_booking_date, cut.window.until, cut.until_us)
 
     # -- entries ----------------------------------------------------------------
 
@@ -237,7 +242,8 @@ class Books:
         """What decides the facts of the entries."""
         account, cut = self.real.account, self.cut
         iban, first_date = (account.iban, account.first_date) if account else ("", "")
-        return EntryScope(cut.bank, iban, first_date, cut.last_booking_date, cut.window.until, self.credited)
+        dates = first_date, cut.last_booking_date
+        return EntryScope(cut.bank, iban, *dates, cut.window.until, self.credited, cut.until_us)
 
     async def _sum_entries(self) -> list[tuple[EntryFacts, int]]:
         sums = list[tuple[EntryFacts, int]]()

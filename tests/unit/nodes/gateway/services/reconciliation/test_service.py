@@ -359,6 +359,25 @@ async def test_a_credit_is_in_the_month_of_its_booking_and_its_deposit_in_that_o
 
 
 @ON_BOTH_DATABASES
+async def test_a_credit_is_owed_until_it_is_sent_back_or_deposited_by_hand_but_own_money_never_was(office):
+    async def dismiss(entry, disposition):
+        await office.commit(save_bank_transfers([entry := entry.dismiss(office.now_us(), disposition).close()]))
+        return entry
+
+    await office.start_account(2000)
+    sent_back, by_hand, own, early = [await office.book(amount_minor) for amount_minor in (1, 2, 4, 8)]
+    early = await dismiss(early, Disposition.OWN_MONEY)
+    await office.dismiss(16, Disposition.SENT_BACK)  # It has no time, like a dismissal of release 3.2.
+    await office.close()
+    await dismiss(sent_back, Disposition.SENT_BACK)
+    await dismiss(by_hand, Disposition.DEPOSITED_BY_HAND)
+    await dismiss(own, Disposition.OWN_MONEY)
+    await dismiss(early, Disposition.SENT_BACK)
+    month, now = await office.lines(1), await office.lines()
+    assert (month["WAITING_CREDITS"], month["OTHER_CREDITS"]) == (1 + 2, 4 + 8 + 16)
+    assert (now.get("WAITING_CREDITS"), now["OTHER_CREDITS"]) == (None, 31)
+
+
 def as_signed(figures):
     figures.ClearField("present")
     figures.ClearField("is_comparison_unavailable")
@@ -492,6 +511,7 @@ async def test_a_month_that_is_unsigned_for_three_weeks_causes_a_warning_only_at
     assert await unsigned() == []
 
 
+@ON_BOTH_DATABASES
 async def test_a_correction_of_zero_is_listed(office):
     await office.start_account(2000)
     await office.commit(save_bank_transfers([], [], [Correction("1", IBAN, day(0), 0, "edited", "olga")]))
