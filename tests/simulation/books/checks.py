@@ -112,6 +112,8 @@ def check_reconciliation(cluster: Cluster, model: Model, bank: str, window: int,
         cluster.call("GetReconciliation", bank=bank, window=window),
         model.reconcile(bank, day, sequence, window),
     )
+    if page.HasField("present"):  # `Signatures` checks the signed figures.
+        page = page.present
     require_equal(page.last_date, str(day), f"the last day of {what}")
     found = Counter({_name_of(line.code): line.amount_minor for line in page.lines})
     differences = {name: (found[name], expected[name]) for name in {*found, *expected}}

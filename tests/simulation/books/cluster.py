@@ -48,6 +48,7 @@ from nodes.gateway.services.settlement.schedule import Schedule, close_windows
 from nodes.gateway.services.settlement.service import SettlementService
 from nodes.gateway.services.users.service import AdminService
 from nodes.recovery.options import RecoveryOptions
+from nodes.recovery.result import RecoveryResult
 from nodes.rpc.context import set_caller
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
@@ -242,25 +243,25 @@ class Cluster:
         with self._stopped():
             self._copy_log()
 
-    def go_back(self, to_us: int) -> None:
+    def go_back(self, to_us: int) -> RecoveryResult:
         """Recover the cluster as it was at an earlier time."""
         with self._stopped():
-            self._recover(to_us=to_us)
+            return self._recover(to_us=to_us)
 
-    def lose_log_tail(self) -> None:
+    def lose_log_tail(self) -> RecoveryResult:
         """Lose the gateway's database, and the part of its commit log that was not shipped. Then recover."""
         with self._stopped():
             database_at(self._location).destroy()
             shutil.rmtree(self._log)
             shutil.copytree(self._folder.root / "shipped", self._log)
-            self._recover()
+            return self._recover()
 
     def _copy_log(self) -> None:
         shutil.rmtree(self._folder.root / "shipped", ignore_errors=True)
         shutil.copytree(self._log, self._folder.root / "shipped")
 
-    def _recover(self, **options) -> None:
-        recover_cluster(self._folder, RecoveryOptions(actor="eve", reason="a test", **options))
+    def _recover(self, **options) -> RecoveryResult:
+        return recover_cluster(self._folder, RecoveryOptions(actor="eve", reason="a test", **options))
 
     @contextmanager
     def _stopped(self) -> Iterator[None]:

@@ -29,6 +29,7 @@ from tests.simulation.books.model import (
     count_keys,
 )
 from tests.simulation.books.real_bank import MEMBERS, OTHER_MEMBERS
+from tests.simulation.books.signatures import Signatures
 from tests.simulation.books.uploads import Uploads
 
 _CUSTOMERS = (*MEMBERS, *OTHER_MEMBERS, f"dora@{CASH_BANK}", *STALLS)
@@ -46,6 +47,7 @@ class Play(Uploads):
         """The window, the debtor and the creditor of each debt whose real money has moved."""
         self._rejected: list[Payout] = []
         self._last_days: dict[int, date] = {}
+        self._signatures = Signatures(cluster, random, self._note)
         self._steps: dict[Callable[[], None], float] = {
             self._pay: 4,
             self._top_up: 3,
@@ -65,6 +67,7 @@ class Play(Uploads):
             self._transfer_debts: 1,
             self._settle: 1,
             self._mark_debits: 1.5,
+            self._sign: 2.5,
             self._restart: 0.3,
             self._back_up: 0.3,
             self._ship_log: 0.5,
@@ -110,6 +113,8 @@ class Play(Uploads):
         for window, day, sequence in (0, self._today, NOW), *periods:
             for bank in BANKS if is_thorough or self._random.random() < 0.2 else (self._bank.name,):
                 checks.check_reconciliation(cluster, model, bank, window, day, sequence)
+                if window:
+                    self._signatures.check(bank, window)
                 if is_thorough or self._random.random() < 0.05:
                     checks.check_items(cluster, bank, window)
 
@@ -183,6 +188,11 @@ class Play(Uploads):
     def _close_by_hand(self) -> None:
         self._last_days[window := self._open_window()] = self._today
         self._cluster.call("CloseWindow", number=window, actor="eve")
+
+    def _sign(self) -> None:
+        if closed := list(self._model.closes):
+            window, bank = self._random.choice(closed), self._random.choice((self._bank.name, *BANKS))
+            self._signatures.sign(self._model, bank, window, self._last_days[window])
 
     def _begin_next_day(self) -> None:
         self._today += DAY
@@ -369,16 +379,17 @@ class Play(Uploads):
     def _back_up(self) -> None:
         self._cluster.back_up()
         self._backed_up = self._shipped = deepcopy(self._model)
-        self._moments_us = [self._cluster.now_us]
+        self._moments_us, self._shipped_at_us = [self._cluster.now_us], self._cluster.now_us
 
     def _ship_log(self) -> None:
         self._cluster.ship_log()
-        self._shipped = deepcopy(self._model)
+        self._shipped, self._shipped_at_us = deepcopy(self._model), self._cluster.now_us
 
     def _go_back(self) -> None:
         """Return to the backup's records. Those of earlier deposits and dismissals stay, but no longer count."""
         self._change("DEPOSIT", MEMBERS[0], 99_900)  # This is what the thief has done.
-        self._cluster.go_back(moment_us := max(self._random.choices(self._moments_us, k=2)))
+        moment_us = max(self._random.choices(self._moments_us, k=2))
+        self._signatures.recover(self._cluster.go_back(moment_us), moment_us)
         model = self._model
         model.movements = checks.read_movements(self._cluster)
         for name, records in self._backed_up.accounts.items():
@@ -394,7 +405,7 @@ class Play(Uploads):
 
     def _lose_log_tail(self) -> None:
         """Keep the later transactions, which the banks know. Only the gateway knew which of them were cash."""
-        self._cluster.lose_log_tail()
+        self._signatures.recover(self._cluster.lose_log_tail(), self._shipped_at_us)
         self._forgotten_through = self._today
         if self._model.credited_ids().difference(*(records.rows for records in self._shipped.accounts.values())):
             self._note("lost record of a credit")
