@@ -15,6 +15,7 @@ from msgspec.structs import fields, replace
 
 from nodes.audit.checks import audit
 from nodes.common.file_watch import FileWatch
+from nodes.core.closed_loop.payouts import PayoutState
 from nodes.core.follow_ons import FollowOns
 from nodes.core.heuristic import Resolution
 from nodes.core.history.hash_chain import (
@@ -51,7 +52,7 @@ from nodes.storage import database_at, turnover
 from nodes.storage.copy import copy_bank, copy_gateway, current_totals
 from nodes.storage.errors import DatabaseError, DatabaseInUse, NotInChain, TamperDetected
 from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
-from nodes.storage.gateway_tables import with_serial
+from nodes.storage.gateway_tables import save_payouts, with_serial
 from nodes.storage.interface import Counters
 from nodes.storage.postgres import lease
 from nodes.storage.registry_change import erase_departed, erase_display_names, store_registry_change
@@ -61,6 +62,7 @@ from nodes.storage.summary_check import WRONG_TOTALS, check_summaries
 from nodes.storage.turnover import DAY_US
 from tests.support import checkout
 from tests.support.databases import alter
+from tests.support.payout_files import RUN, withdrawn
 from tests.support.stored_records import (
     DECLINED,
     HOLD,
@@ -1242,6 +1244,13 @@ async def test_a_copy_of_the_registry_has_all_records_no_notes_and_only_pending_
     assert (await registry.load_users(["alice"]), (await registry.newest_banks()).entry) == ({"alice": newest}, 2)
     assert (await registry.find_ibans(["DE1"]), await registry.find_ibans(["DE2"])) == ([], ["alice"])
     assert (await registry.count_pending(), await registry.note("a")) == ({"HDFC": 1, "SBI": 1}, "")
+
+
+async def test_an_open_payout_waits_from_its_runs_start_or_a_later_execution_date(gateway):
+    for execution_date, since_us in ("", RUN.started_at_us), ("1970-01-02", 86_400 * 10**6):
+        run = replace(RUN, execution_date=execution_date)
+        await gateway.store.commit(save_payouts([withdrawn("alice", 1)], [run]))
+        assert await gateway.store.tables.payouts.waiting_since(RUN.bank, PayoutState.OPEN) == since_us
 
 
 async def test_an_idempotency_key_is_found_in_the_record_that_it_wrote(gateway):
