@@ -105,7 +105,7 @@ def test_staff_find_the_debit_on_a_phone_and_withdraw_it(cluster, open_page):
     page.locator(".stopped a").click()
     page.get_by_label("Withdraw from these accounts").fill("cafe@HDFC 150")
     confirm(page, "A lost run")
-    expect(page.locator("#debits .answer")).to_contain_text("€0.50")
+    expect(page.locator("#debits .mistake")).to_contain_text("€0.50")
     look_at(page, "stopped-debits")
     page.get_by_label("Accept as a loss").fill("0.50")
     confirm(page, "A lost run, and its fee")

@@ -28,6 +28,9 @@ _FORM_FIELDS = {
     "sale_search": "q",
     "scopes": "scope",
     "search": "q",
+    "statement.entries": "entries",
+    "statement.iban": "statement_iban",
+    "statement.parts": "statements",
     "take_back_minor": "take_back",
     "types": "event_type",
 }
@@ -65,6 +68,8 @@ SUBJECTS = {
     "contact": "The contact",
     "display_name": "The name",
     "disposition": "Your choice",
+    "earlier_cash": "The cash",
+    "entries": "The number of entries",
     "execution_date": "The execution date",
     "holder": "The account holder",
     "iban": "The IBAN",
@@ -72,12 +77,16 @@ SUBJECTS = {
     "new_password": "The new password",
     "reason": "The reason",
     "reference": "The reference",
+    "statements": "The statements",
     "take_back": "The amount to take back",
     "take_back_account": "The leaver's account",
     "url": "The URL",
     "withdrawals": "The accounts",
 }
 """The fields whose rules the gateway words for people. An English page shows the rule after this subject."""
+
+EXPLAINED_BY_GATEWAY = frozenset({"loss", "statement_iban"})
+"""The staff's fields about which the gateway's whole message is for people, and says more than the rule."""
 
 
 def to_form_field(api_field: str, own_names: Mapping[str, str]) -> str:

@@ -13,7 +13,7 @@ from interbank import InvalidArgument
 from interbank.models import describe_reason
 from nodes.http_server.problems import Problem, to_problem
 from nodes.web.base.i18n import N_, _, current_locale
-from nodes.web.base.mistakes import SENTENCES, SUBJECTS, to_form_field
+from nodes.web.base.mistakes import EXPLAINED_BY_GATEWAY, SENTENCES, SUBJECTS, to_form_field
 
 TRANSLATED = "TRANSLATED"
 """The reason of an error that a page has raised itself, with a message in the customer's language."""
@@ -87,7 +87,7 @@ def localize(error: Exception, fields: Mapping[str, str] | None = None) -> Probl
     if at_fault := error.field if isinstance(error, FormError) else field:
         problem.members.setdefault("field", at_fault)
 
-    is_mistake = bool(rules) and problem.code == "invalid_request"
+    is_mistake = bool(rules) and problem.code == "invalid_request" and field not in EXPLAINED_BY_GATEWAY
     if problem.cause == TRANSLATED or (
         _is_english() and not is_mistake and problem.cause not in _ADVISE_A_COMMAND
     ):

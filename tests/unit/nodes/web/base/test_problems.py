@@ -101,3 +101,8 @@ async def test_a_toast_follows_the_language_of_the_browser():
 def test_an_english_page_names_the_field_of_its_form_and_no_field_or_option_of_a_program(error, field):
     problem = localize(received(error))
     assert (problem.members.get("field"), re.findall("_|--|minor|batch", problem.detail)) == (field, [])
+
+
+@pytest.mark.parametrize("field", ["loss_minor", "statement.iban"])
+def test_a_message_with_figures_is_not_reduced_to_the_rule_of_its_field(field):
+    assert explain(received(errors.InvalidArgument(WORDING, [(field, "must be right")]))) == "Any wording."
