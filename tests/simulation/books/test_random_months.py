@@ -12,14 +12,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.ci]
 RUNS_MIN, RUNS_MAX, DAYS = 4, 20, 12
 RARE_EVENTS = {
     "assignment",
-    "change after a signature",
     "close the month",
     "correction",
     "filled gap",
     "killed import",
     "killed payout run",
     "lost record of a credit",
-    "lost signature",
     "marked settlement",
     "refusal",
     "refused mark",
