@@ -52,6 +52,13 @@ def assert_has_treasury(cluster, recorded, *, is_whole=True):
                 assert only_fields_of(recorded[name], found[name]) == recorded[name], name
 
 
+def assert_closed_window_can_be_signed(cluster):
+    unsigned = cluster.report("books", "4", "--bank=HDFC")
+    signed = cluster.report("books", "4", "--bank=HDFC", "--sign", "--allow-unresolved", "--yes", "--by=dave")
+    assert (unsigned["signature"], signed["signature"]["signed_by"]) == (None, "dave")
+    assert signed["lines_minor"] == unsigned["lines_minor"]
+
+
 def _assert_same_books(recorded, found, *, is_closed):
     """Allow only the changes of figures that the changelog of 4.0 explains."""
     then, now = _read_figures(recorded), _read_figures(found)
