@@ -65,6 +65,8 @@ SENTENCES = {field: sentence for fields, sentence in _GROUPS.items() for field i
 """The explanation of a mistake in each field of the customers' forms, in every language."""
 
 SUBJECTS = {
+    "account": "The account",
+    "bank": "The bank",
     "contact": "The contact",
     "display_name": "The name",
     "disposition": "Your choice",
