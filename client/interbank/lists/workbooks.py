@@ -3,6 +3,7 @@
 import io
 import struct
 import zlib
+from collections.abc import Sequence
 from decimal import Decimal
 from xml.parsers.expat import ExpatError
 from zipfile import BadZipFile
@@ -55,7 +56,8 @@ def read_workbook(content: bytes, rows_max: int) -> list[Row]:
 
 def _read_sheet(sheet: CalamineSheet, survey: Survey) -> list[Row]:
     rows = []
-    for line, values in enumerate(sheet.to_python(skip_empty_area=False, preserve_errors=True), 1):
+    grid: Sequence[Sequence[object]] = sheet.to_python(skip_empty_area=False, preserve_errors=True)
+    for line, values in enumerate(grid, 1):
         cells = [
             value.strip() if isinstance(value, str) else _to_text(value, line, column, survey)
             for column, value in enumerate(values, 1)
