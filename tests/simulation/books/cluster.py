@@ -362,7 +362,8 @@ class Cluster:
 
     def _expire_lease(self, store) -> None:
         """Spare the next start the wait for a dead gateway's lease. The event loop must have ended."""
-        store._connection._driver.pgconn.finish()
+        for connection in store._connection, *store.read_pool._idle, *store.read_pool._busy:
+            connection._driver.pgconn.finish()
         self._postgres.sql("UPDATE lease SET holder = ''", self._location)
 
     def _mortal(self, store):

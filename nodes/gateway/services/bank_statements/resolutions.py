@@ -70,7 +70,7 @@ async def read_choices(engine: PaymentEngine, request: Request) -> list[Choice]:
         account = "@".join(split_account(transfer.account) or ())
         check_field("account", bool(account) or not transfer.account, "must be written user@BANK")
         has_disposition = is_single or rules.needs_disposition(item.transfer)
-        is_misplaced = request.disposition == Disposition.OTHER_DEBIT and item.transfer.is_credit
+        is_misplaced = request.disposition == pb.TRANSFER_DISPOSITION_OTHER_DEBIT and item.transfer.is_credit
         check_field("disposition", not is_misplaced, "must not call a credit a debit")
         choices.append(Choice(item, account, Disposition(request.disposition if has_disposition else 0)))
     return choices
