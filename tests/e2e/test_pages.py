@@ -2223,6 +2223,8 @@ def test_the_amount_to_pay_a_leaving_member_appears_only_once_it_is_withdrawn(cl
     assert form.submit().status == 200
     [payout] = dave.get(url).texts("#payouts li")
     assert ("₹101.23" in payout, balance(cluster, f"{newcomer}@ICICI")) == (True, 0)
+    cluster.run("user", "set", newcomer, "--per-day=5", "--reason=tidying")
+    assert dave.get(url, verb="enable").select("#left"), "a later change does not hide the departure"
 
 
 def test_the_members_of_a_pasted_list_leave_except_those_who_cannot(cluster, visit, newcomer):

@@ -18,6 +18,7 @@ SCREENS: dict[str, str] = {
     WarningCode.SHORTFALL: "/reconciliation",
     WarningCode.MONTH_UNSIGNED: "/reconciliation",
     WarningCode.BANK_STATEMENT_OVERDUE: "/top-ups",
+    WarningCode.MAIL_REJECTED: "/users#rejected",
     WarningCode.PAYOUT_MISMATCH: "/payouts",
     WarningCode.PAYOUT_OVERDUE: "/payouts",
     WarningCode.PAYOUT_UNRESOLVED: "/payouts",

@@ -225,8 +225,9 @@ async def show_user(
     shown: dict[str, Any] = {"user": user, "change": change, "keys": [*map(ApiKey.from_proto, listed.api_keys)]}
     mandates = pb.ListUserMandatesRequest(user=name, page_size=_PAGE_SIZE, page_token=change.after)
     shown["listed"] = await session.call(console, mandates)
-    if not change.verb:
+    if change.verb in ("", "enable"):  # Closed accounts show that a member has left.
         shown |= await load_money(console, session, user)
+    if not change.verb:
         owner = payout_pb2.GetPayoutDestinationRequest(user=name)
         found = await session.call(console, owner)
         shown["destination"] = found.destination

@@ -78,7 +78,7 @@ async def test_mails_are_found_and_copied_and_leave_no_address_in_the_recent_com
     is_postgres = kind == "postgres"
     location = request.getfixturevalue("postgres").create_database("gateway") if is_postgres else tmp_path / "a.db"
     invitation = new_mail("bob", MailKind.INVITATION, 1)
-    notice = Mail("id", "bob", MailKind.ADDRESS_NOTICE, 2, 2, address="old@example.org")
+    notice = Mail("id", "bob", MailKind.ADDRESS_NOTICE, 2, 2, address="old@example.org", is_in_doubt=True)
     rows = [DisplayName("bob", "", 0, "New@example.org, 7", 2)]
     changes = with_serial(
         GatewayChanges(registry=RegistryWrites(display_names=rows, mails=[invitation, notice])), 1, 1
@@ -89,6 +89,7 @@ async def test_mails_are_found_and_copied_and_leave_no_address_in_the_recent_com
         [[_, logged]] = await store.tables.read_recent(0, await store.tables.position())
         assert {*logged.rows} == {invitation, notice}
         assert await store.tables.mail.due(2, 9) == [notice, invitation]
+        assert await store.tables.mail.in_doubt(9) == [notice]
         assert await store.registry.find_address("new@EXAMPLE.org", 9) == ["bob"]
         assert not await store.registry.read_unindexed_rows("", 9)
         sent = replace(invitation, state=MailState.SENT)
