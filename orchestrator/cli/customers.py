@@ -6,17 +6,16 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from interbank.names import is_address_list, normalize_bank, normalize_user
+from interbank.names import normalize_user
 from nodes.common.errors import CommandError
 from nodes.core.users.providers import DEFAULT_CLAIM, IDENTIFIER_RULE, is_identifier
+from orchestrator.cli.bank.connection import bank_options, find_gateway
 from orchestrator.cli.options import (
     Group,
-    adopt_deadlines,
     display_name_option,
     ignore_column_option,
     output_option,
 )
-from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 
 if TYPE_CHECKING:
@@ -33,37 +32,6 @@ _encoding_option = click.option(
 _reason_option = click.option(
     "--reason", default="", help="The reason for this change. It is recorded permanently."
 )
-
-
-def _bank_options(command: Any) -> Any:
-    options = (
-        click.option(
-            "--folder",
-            type=click.Path(path_type=Path, exists=True, file_okay=False),
-            default=".",
-            help="The bank's directory, which contains its certificate and key in certs/. The default is the"
-            " current directory.",
-        ),
-        click.option(
-            "--bank",
-            type=normalize_bank,
-            metavar="NAME",
-            help="The name of the bank to act as. This option is needed only if the directory contains the"
-            " certificates of several banks.",
-        ),
-        click.option(
-            "--gateway",
-            metavar="HOST:PORT,...",
-            envvar="CLUSTER_GATEWAY",
-            help="The address of the gateway, or the addresses of its replicas separated by commas. You can also"
-            " set this in the CLUSTER_GATEWAY environment variable. The address is required unless the bank's"
-            " directory contains a cluster.yaml.",
-        ),
-        output_option,
-    )
-    for option in reversed(options):
-        command = option(command)
-    return command
 
 
 @click.group(cls=Group)
@@ -95,7 +63,8 @@ def customer() -> None:
 @_encoding_option
 @ignore_column_option
 @_reason_option
-@_bank_options
+@bank_options
+@output_option
 def customer_enrol(
     *,
     name: str | None,
@@ -116,7 +85,7 @@ def customer_enrol(
 
     \b
     Examples:
-      cluster customer enrol carol --subject 248289761001 --gateway pay.example.org:50052
+      cluster customer enrol carol --subject 248289761001
       cluster customer enrol --csv customers.csv --bank HDFC
     """
     if file and (name, subject, display_name) == (None, None, None):
@@ -153,7 +122,8 @@ def customer_enrol(
 @_encoding_option
 @ignore_column_option
 @click.option("--reason", required=True, help="The reason for this change. It is recorded permanently.")
-@_bank_options
+@bank_options
+@output_option
 def customer_relink(
     *,
     name: str | None,
@@ -193,7 +163,8 @@ def customer_relink(
 
 
 @customer.command("ls")
-@_bank_options
+@bank_options
+@output_option
 def customer_ls(*, output: str, **options: Any) -> None:
     """List the customers whom the bank has enrolled.
 
@@ -208,7 +179,8 @@ def customer_ls(*, output: str, **options: Any) -> None:
 @customer.command("remove")
 @click.argument("name", type=normalize_user)
 @_reason_option
-@_bank_options
+@bank_options
+@output_option
 def customer_remove(*, name: str, reason: str, output: str, **options: Any) -> None:
     """Remove a customer, so that they can no longer log in.
 
@@ -224,18 +196,10 @@ def customer_remove(*, name: str, reason: str, output: str, **options: Any) -> N
         _print([gateway.remove(name, reason or "cluster customer remove")], output)
 
 
-def _connect(*, folder: Path, bank: str | None, gateway: str | None) -> "CustomerClient":
-    from orchestrator.admin.registry.customers import CustomerClient, load_bank_tls
-    from orchestrator.config.cluster_yaml import load_config
+def _connect(**options: Any) -> "CustomerClient":
+    from orchestrator.admin.registry.customers import CustomerClient
 
-    paths = ClusterFolder(folder.absolute())
-    tls = load_bank_tls(paths, bank)
-    if gateway is None and paths.config.exists():
-        adopt_deadlines(paths)
-        gateway = load_config(paths.config).addresses["gateway"]
-    if gateway is None or not is_address_list(gateway):
-        raise click.UsageError("give --gateway HOST:PORT; you can find the address in the bank's `start` script")
-    return CustomerClient(gateway, tls)
+    return CustomerClient(*find_gateway(**options))
 
 
 def _read_customers(

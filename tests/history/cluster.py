@@ -12,8 +12,9 @@ import yaml
 
 from interbank import Client
 from interbank.deadlines import scale_deadlines
+from orchestrator.admin.bank.client import load_bank_tls
 from orchestrator.admin.client import connect_gateway
-from orchestrator.admin.registry.customers import CustomerClient, load_bank_tls
+from orchestrator.admin.registry.customers import CustomerClient
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.connector import create_test_certificates

@@ -1,32 +1,14 @@
 """The client with which a bank manages its customers. It needs only the bank's certificate and the gateway."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
 
-from tenacity import Retrying
-
-from interbank import retry
-from interbank.names import PeerKind, is_bank_name
-from interbank.tls import Tls, TlsFiles
 from interbank.v1 import customer_pb2 as pb
-from nodes.common.errors import CommandError
 from nodes.core.users.enrolment import BATCH_MAX
-from nodes.rpc.calls import Response
-from nodes.security.certificate_store import RENEWED_NAME, CertificateStore
-from orchestrator.admin.connection import NodeConnection
-from orchestrator.config.paths import ClusterFolder
-
-_RETRY_FOR_S = 15.0
-"""Longer than a takeover of the gateway, and than the wait for its rate limit."""
+from orchestrator.admin.bank.client import BankClient
 
 
-class CustomerClient(NodeConnection):
-    """A bank's blocking connection to the gateway. Every method retries, and can raise `interbank.ClientError`."""
-
-    def _call(self, get_method: Callable[[], Callable[..., Response]], request: Any, **options: Any) -> Response:
-        attempt = partial(super()._call, get_method, request, **options)
-        return Retrying(**retry.policy(_RETRY_FOR_S))(attempt)
+class CustomerClient(BankClient):
+    """A bank's connection to the gateway, with the calls that concern its customers."""
 
     def enrol(self, customers: Sequence[Mapping[str, str]], reason: str) -> Iterator[pb.Customer]:
         """Enrol customers in batches of 100, and yield them. Each mapping contains ``name`` and ``subject``."""
@@ -56,28 +38,3 @@ class CustomerClient(NodeConnection):
         """Yield all customers, ordered by name."""
         for page in self.pages(pb.ListCustomersRequest()):
             yield from page.customers
-
-
-def load_bank_tls(folder: ClusterFolder, bank: str | None) -> Tls:
-    """Load the certificate of ``bank`` from ``folder``.
-
-    ``bank`` may be None if the directory contains the certificate of only one bank. Raises `CommandError` if the
-    certificate cannot be found, or `ConfigError` if it is unusable.
-    """
-    certificates = folder.certificate("BANK").parent
-    banks = sorted(path.stem for path in certificates.glob("*.crt") if is_bank_name(path.stem))
-    if not banks:
-        raise CommandError(
-            f"{certificates} contains no bank certificate: run this command in the bank's directory, or pass"
-            " --folder"
-        )
-    if bank not in banks and (bank or len(banks) > 1):
-        raise CommandError(
-            f"pass --bank with one of the banks that have a certificate in {certificates}: {', '.join(banks)}"
-        )
-    bank = bank or banks[0]
-    # A certificate that was renewed over the network is in the store of the bank's process, or of its replica.
-    stores = [folder.certificate_store(bank), *sorted(folder.state.glob(f"{bank}-[0-9].certs"))]
-    store = next((each for each in stores if (each / RENEWED_NAME).exists()), None)
-    files = TlsFiles(folder.ca_certificate, folder.certificate(bank), folder.key(bank), folder.revoked)
-    return CertificateStore(files, store, PeerKind.BANK, bank).load()

@@ -48,6 +48,7 @@ from interbank.v1 import (
     feed_pb2_grpc,
     file_pb2_grpc,
     funding_pb2_grpc,
+    member_bank_pb2_grpc,
     oidc_pb2_grpc,
     operator_pb2_grpc,
     passkey_pb2_grpc,
@@ -86,6 +87,7 @@ from nodes.gateway.monitoring.balance_monitor import BalanceMonitor
 from nodes.gateway.monitoring.status import GatewayStatusReporter
 from nodes.gateway.registry.live import LiveRegistry
 from nodes.gateway.services.accounts.service import AccountService
+from nodes.gateway.services.bank_desk.service import MemberBankService
 from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.bulk_funding.service import FundingService
@@ -195,6 +197,7 @@ SERVICES = {
         "interbank.v1.WebhookService",
         "interbank.v1.RegistryService",
         "interbank.v1.CustomerService",
+        "interbank.v1.MemberBankService",
         "interbank.v1.ActivationService",
         "interbank.v1.OidcService",
         "interbank.v1.PasskeyService",
@@ -635,6 +638,9 @@ class FuzzCluster:
         registry_pb2_grpc.add_RegistryServiceServicer_to_server(banks, services)
         customer_pb2_grpc.add_CustomerServiceServicer_to_server(
             CustomerService(self.gateway, self.access), services
+        )
+        member_bank_pb2_grpc.add_MemberBankServiceServicer_to_server(
+            MemberBankService(self.gateway, audit_log, self.access, submitter), services
         )
         activation_pb2_grpc.add_ActivationServiceServicer_to_server(
             ActivationService(self.gateway, audit_log, self.access, submitter), services

@@ -1,0 +1,1 @@
+"""What a member bank asks of the gateway with its own certificate."""

@@ -1,0 +1,33 @@
+"""Serves member_bank.proto.
+
+Every method begins by asking which bank calls, and passes that name on. No request can choose another bank.
+"""
+
+from functools import partial
+
+from interbank.v1 import member_bank_pb2 as pb
+from interbank.v1 import member_bank_pb2_grpc
+from nodes.gateway.access import Access
+from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.services.bank_desk.status import read_status
+from nodes.gateway.services.member_banks.registration import calling_bank
+from nodes.gateway.services.payments.submitter import Submitter
+from nodes.rpc.context import Context
+
+
+class MemberBankService(member_bank_pb2_grpc.MemberBankServiceServicer):
+    """Implements the service that member_bank.proto documents."""
+
+    def __init__(
+        self, engine: PaymentEngine, audit: PaymentAuditLog, access: Access, submitter: Submitter
+    ) -> None:
+        self._engine = engine
+        self._audit = audit
+        self._access = access
+        self._submitter = submitter
+        self._calling_bank = partial(calling_bank, access.registry, engine.banks)
+
+    async def GetBankStatus(self, request: pb.GetBankStatusRequest, context: Context) -> pb.GetBankStatusResponse:
+        """Return the state of the calling bank."""
+        return await read_status(self._engine, self._access, self._calling_bank())

@@ -1,0 +1,1 @@
+"""What a member bank does from its own directory, with only its certificate."""

@@ -1,0 +1,19 @@
+"""The group `cluster bank`. Each subject has its own module beside this one."""
+
+import click
+
+from orchestrator.cli.bank.status import bank_status
+from orchestrator.cli.options import Group
+
+
+@click.group(cls=Group)
+def bank() -> None:
+    """Run a member bank's own business, acting as that bank.
+
+    These commands are for a bank's staff, who run them in the bank's directory. They authenticate with the bank's
+    certificate, so they need neither the cluster's directory nor the operator's key, and they show only what
+    concerns this bank.
+    """
+
+
+bank.add_command(bank_status)
