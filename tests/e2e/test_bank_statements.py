@@ -351,9 +351,9 @@ def test_a_bad_file_is_explained_and_a_file_that_was_swapped_after_its_preview_i
     olga, entry = operators[0], bank.top_up("m5", "1.00", 5)
     other_account = camt.document(camt.statement(entry, account=camt.tag("IBAN", "NL91ABNA0417164300")))
     hostile = bank.file(entry, prolog='<!DOCTYPE x [<!ENTITY e SYSTEM "file:///etc/passwd">]>')
-    in_utf7 = bank.file(entry, prolog='<?xml version="1.0" encoding="UTF-7"?>')
+    misdeclared = bank.file(entry, prolog='<?xml version="1.0" encoding="UTF-16"?>')
     one_bad = camt.zip_of({"good.xml": bank.file(entry), "bad.xml": bank.file(entry)[:-9]})
-    for content in other_account, hostile, in_utf7, one_bad:
+    for content in other_account, hostile, misdeclared, one_bad:
         expect(preview(olga, content).locator(".notice.red")).to_be_visible()
         expect(button(olga, "Import the statement")).to_have_count(0)
     expect(preview(olga, bank.file(last=bank.day(1))).get_by_role("button", name="Import")).to_be_visible()
@@ -382,6 +382,54 @@ def test_a_list_that_the_page_has_deposited_is_complete_for_the_command_too(camp
     accept(olga, omar)
     campus.run("account", "deposit-file", path, "--id", "allowance-1", "--reason", "Allowance", "--yes")
     assert gains(campus, before) == {"m6": 1250, "m7": 300}
+
+
+def test_a_bad_file_beyond_the_size_of_an_upload_is_refused_with_that_size(operators, tmp_path):
+    olga = operators[0]
+    with (path := tmp_path / "huge.xml").open("wb") as file:
+        file.truncate(400_000_000)
+    olga.goto("/top-ups")
+    form = olga.get_by_role("form", name="Upload a bank statement")
+    form.locator("[type=file]").set_input_files(path)
+    form.get_by_role("button", name="Preview").click()
+    expect(olga.locator("body")).to_contain_text("150 MB")
+
+
+def test_the_next_day_leads_to_the_statement_that_waits_for_approval(campus, operators, bank):
+    (olga, omar), monday = operators, bank.top_up("m1", "20.00", 1)
+    preview(olga, bank.file(monday))
+    button(olga, "Import the statement").click()
+    expect(olga.get_by_text("Waiting for a second operator")).to_be_visible()
+    tuesday = bank.file(bank.top_up("m2", "5.00", 2), after=[monday])
+    form = preview(omar, tuesday)
+    expect(form.locator("#refusal")).to_be_visible()
+    expect(form.locator("#correction")).to_have_count(0)
+    look_at(omar, "statement-waiting")
+    form.get_by_role("link", name="View that proposal").click()
+    button(omar, "Accept").click()
+    expect(omar.get_by_text("The change has taken effect")).to_be_visible()
+    expect(preview(olga, tuesday)).to_contain_text("€5.00 in 1 transfer")
+
+
+@pytest.mark.release
+@pytest.mark.timeout(1200)
+def test_the_largest_statement_is_previewed_proposed_and_accepted(campus, operators, bank, tmp_path):
+    (olga, omar), before, patience = operators, balances(campus), {"timeout": 600_000}
+    texts = [f"{reference_of(f'{member}@UNI')} {'for the festival ' * 20}" for member in MEMBERS]
+    (path := tmp_path / "presale.xml").write_bytes(
+        bank.file(*[bank.transfer(it, "0.01", 1) for it in texts] * 2500)
+    )
+    olga.goto("/top-ups")
+    form = olga.get_by_role("form", name="Upload a bank statement")
+    form.locator("[type=file]").set_input_files(path)
+    form.get_by_role("button", name="Preview").click()
+    expect(form).to_contain_text("€500.00 in 50,000 transfers", **patience)
+    button(olga, "Import the statement").click()
+    expect(olga.get_by_text("Waiting for a second operator")).to_be_visible(**patience)
+    omar.goto(olga.get_by_role("link", name="View the proposal").get_attribute("href"), **patience)
+    button(omar, "Accept").click(**patience)
+    expect(omar.get_by_text("The change has taken effect")).to_be_visible(**patience)
+    assert gains(campus, before) == dict.fromkeys(MEMBERS, 2500)
 
 
 def test_a_statement_of_2000_entries_is_finished_after_the_gateway_is_killed_during_it(campus, operators, bank):

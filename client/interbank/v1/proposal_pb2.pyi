@@ -219,7 +219,9 @@ class Proposal(google.protobuf.message.Message):
 
     @property
     def steps(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ProposalStep]:
-        """The parts of a request that has several, with their present states. Only `GetProposal` returns them."""
+        """The parts of a request that has several, with their present states. Only `GetProposal` returns them.
+        It omits them while a request of more than 1 MiB is running.
+        """
 
     def __init__(
         self,

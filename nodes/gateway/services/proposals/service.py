@@ -59,6 +59,8 @@ from nodes.rpc.interceptors.base import Call, Proceed, current_call, require_dec
 WAITING_PER_OPERATOR_MAX = 20
 ACCEPT_WAIT_S = 3.0
 """How long `AcceptProposal` waits for the request's result. This is less than a client's usual deadline."""
+_POLLED_BYTES_MAX = 1024 * 1024
+"""A running proposal is polled. Listing the steps of a larger request each time would starve that request."""
 _EXPIRY_INTERVAL_S = 60.0
 _REFUSALS = InvalidArgument, FailedPrecondition, NotFound, PermissionDenied
 """The errors that a repeat of the request would also meet."""
@@ -282,6 +284,8 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
             await self._restate(held)
         # The state is read first, so that a proposal never appears to have ended with steps that are out of date.
         proposal = await self._present(held, current_caller())
+        if held.is_running and held.request.ByteSize() > _POLLED_BYTES_MAX:
+            return pb.GetProposalResponse(proposal=proposal)
         token = shown_premises.set(held.premises)
         try:
             proposal.steps.extend(await held.action.list_steps(held.request, self._engine, held.proposed_after))

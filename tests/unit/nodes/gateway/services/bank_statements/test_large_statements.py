@@ -1,13 +1,17 @@
 """A day with more entries than one page of any loop is recorded in one commit, while the event loop runs."""
 
 import asyncio
+from unittest import mock
 
 import pytest
 
+from interbank.v1.proposal_pb2 import PROPOSAL_STATE_DONE
 from nodes.core.closed_loop.bank_transfers import ENTRIES_MAX
+from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
-from tests.support.gateway.bank_statements import statement_of, transfer
+from tests.support.gateway.bank_statements import give_iban, statement_of, transfer
 from tests.support.gateway.calling import refusal
+from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.office import office as office
 
 pytestmark = pytest.mark.slow
@@ -34,3 +38,27 @@ async def test_the_gateway_counts_the_entries_itself(office):
     assert (
         await refusal(office.call("PreviewStatement", statement=statement)) == "INVALID_ARGUMENT statement.entries"
     )
+
+
+async def test_a_large_proposal_lists_its_steps_except_while_it_runs(desk):
+    async def count_steps():
+        return len((await desk.call(desk.olga, "GetProposal", id=proposal.id)).proposal.steps)
+
+    async def pause(*_):
+        is_paused.set()
+        await may_continue.wait()
+
+    await desk.gateway.engine.query(give_iban)
+    debits = [transfer(is_credit=False, text="x" * 1000)] * 1100
+    proposal = await desk.propose("ImportStatement", statement=statement_of(*debits))
+    is_paused, may_continue = asyncio.Event(), asyncio.Event()
+    assert await count_steps() == 1100
+    with mock.patch.object(BankStatementService, "_deposit", pause):
+        accepting = asyncio.create_task(desk.call(desk.olga, "AcceptProposal", id=proposal.id))
+        await is_paused.wait()
+        assert await count_steps() == 0
+        may_continue.set()
+        await accepting
+    while await desk.states() != [PROPOSAL_STATE_DONE]:  # noqa: ASYNC110 - each call waits for the engine
+        await asyncio.sleep(0)
+    assert await count_steps() == 1100
