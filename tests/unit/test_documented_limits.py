@@ -4,17 +4,24 @@ from pathlib import Path
 
 import pytest
 
-from interbank import connection, http_connector, money, outbox, sanitize
+from interbank import connection, http_connector, money, outbox, payment_files, sanitize
 from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S
+from interbank.tls import BULK_BYTES_MAX
+from nodes.bank_statements import archives
 from nodes.common.scheduling.read_scheduler import LOOKUP, PAGE
 from nodes.core.closed_loop import payout_retention
+from nodes.core.closed_loop.bank_transfers import ENTRIES_MAX
 from nodes.core.users import api_keys, enrolment, passkeys
 from nodes.gateway.auth import login_limiter, step_up
 from nodes.gateway.auth.api_keys import FAILURES_PER_SOURCE
 from nodes.gateway.services.mail import link_requests
 from nodes.gateway.services.proposals.store import LIFETIME_S
 from nodes.http_api.webhook_slots import REQUESTS_PER_USER
+from nodes.rpc.bulk import PART_BYTES_MAX
+from nodes.rpc.interceptors import bulk
 from nodes.security.webauthn import CEREMONY_S
+from orchestrator.config.cluster_yaml import CONFIG_BYTES_MAX
+from orchestrator.config.users_json import USERS_BYTES_MAX, USERS_MAX
 
 ROOT = Path(__file__).parents[2]
 LIMITS = "docs/how-to/limits.md"
@@ -26,6 +33,18 @@ FIGURES = [
     (LIMITS, "| 10 passkeys, 20 API keys", (passkeys.PASSKEYS_MAX, api_keys.ACTIVE_KEYS_MAX), (10, 20)),
     (LIMITS, "enrols | 100 per call", enrolment.BATCH_MAX, 100),
     (LIMITS, "to the gateway | 128 KiB", connection.REQUEST_BYTES_MAX, 128 * 1024),
+    (LIMITS, "| 50,000 entries, 1,000 statements", (ENTRIES_MAX, archives.PARTS_MAX), (50_000, 1000)),
+    (LIMITS, "statements and 150 MB in all", archives.UPLOAD_BYTES_MAX, 150 * 10**6),
+    (LIMITS, "| users.json | 200,000 users and 100 MB |", (USERS_MAX, USERS_BYTES_MAX), (200_000, 10**8)),
+    (LIMITS, "| cluster.yaml | 1 MB |", CONFIG_BYTES_MAX, 10**6),
+    (LIMITS, "| 1 MiB in one message, or 250 MB", (PART_BYTES_MAX, BULK_BYTES_MAX), (2**20, 250 * 10**6)),
+    (LIMITS, "handles four such requests", bulk.IN_FLIGHT_MAX, 4),
+    (
+        LIMITS,
+        "| 200,000 payments and 128 MiB",
+        (payment_files.FILE_PAYMENTS_MAX, payment_files.FILE_BYTES_MAX),
+        (200_000, 2**27),
+    ),
     (LIMITS, "| 64 pages and 128 lookups", (PAGE.depth, LOOKUP.depth), (64, 128)),
     (LIMITS, "in total, 128 per user", REQUESTS_PER_USER, 128),
     (LIMITS, "from one source | 10 | 15 seconds |", login_limiter.PER_USER_AND_SOURCE, (10, 15)),

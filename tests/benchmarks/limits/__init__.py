@@ -1,0 +1,1 @@
+"""Measures the limits on the files that users bring: ``make bench-limits``."""
