@@ -178,7 +178,7 @@ def test_a_write_off_survives_a_lost_log_and_rescued_cash_is_marked_again(cluste
     cluster.run("down")
     (cluster.folder / "state" / "gateway.db").unlink()
     shutil.rmtree(cluster.folder / "commit-log")
-    report = cluster.run("recover", "--accept-loss", "--yes")
+    report = cluster.run("recover", "--accept-loss", "--yes").stdout
     cluster.run("up")
     rescued = {
         it["amount_minor"]: it["transaction_id"] for it in cluster.report("account", "rescued")["transactions"]

@@ -40,6 +40,7 @@ from nodes.gateway.registry.live import LiveRegistry
 from nodes.gateway.services.accounts.service import AccountService
 from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.funder import Funder
+from nodes.gateway.services.cash.service import CashService
 from nodes.gateway.services.payments.service import PaymentService
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.payouts.service import PayoutService
@@ -341,6 +342,7 @@ class Cluster:
             AdminService(engine, audit, access, submitter),
             PaymentService(access, engine, audit, submitter),
             AccountService(engine, submitter),
+            CashService(engine, audit, access, submitter),
             SettlementService(engine, audit, submitter),
             BankStatementService(engine, audit, Funder(engine, submitter, CURRENCY)),
             ReconciliationService(engine, audit, CURRENCY),

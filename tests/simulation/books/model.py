@@ -242,6 +242,10 @@ class Model:
     """The closed windows by number, apart from those that a recovery has lost."""
     cash: set[str] = field(default_factory=set)
     """The IDs of the deposits and withdrawals that staff have marked as cash."""
+    cash_marks: dict[str, tuple[int, bool]] = field(default_factory=dict)
+    """When staff have last said whether a rescued transaction was cash, and what they said, by its ID."""
+    write_offs: set[str] = field(default_factory=set)
+    """The IDs of the deposits and withdrawals that have written off a difference in a drawer."""
     credits: dict[str, tuple[str, Key]] = field(default_factory=dict)
     """The ID and the key of the entry that a deposit credits, by the ID of the deposit."""
     payout_movements: set[str] = field(default_factory=set)
@@ -359,6 +363,11 @@ class Model:
             payout for order in orders if self.resolved.keys() >= {*order.rejected} for payout in order.payouts
         }
 
+    def is_cash(self, movement_id: str) -> bool:
+        """Return whether a deposit or a withdrawal is marked as cash."""
+        _, is_marked_again = self.cash_marks.get(movement_id, (0, False))
+        return movement_id in self.cash or is_marked_again
+
     def credited_ids(self, last_sequence: int = NOW) -> set[str]:
         """Return the IDs of the entries whose deposits have committed by a sequence number."""
         deposits = (movement for movement in self.movements if movement.sequence <= last_sequence)
@@ -394,8 +403,8 @@ class Model:
         if entry_id in records.rows:
             unbooked = "STARTING_SURPLUS" if first_day and key.day < first_day else "CREDITED_WITHOUT_ENTRY"
             return "" if entry_id in booked else unbooked
-        if movement.id in self.cash or (movement.payer or movement.payee) in FLOATS_MINOR:
-            return "CASH_IN_OFFICE"
+        if self.is_cash(movement.id) or (movement.payer or movement.payee) in FLOATS_MINOR:
+            return "CASH_DIFFERENCES" if movement.id in self.write_offs else "CASH_IN_OFFICE"
         if first_day and movement.day < first_day:
             return "STARTING_SURPLUS"
         return "OTHER_DEPOSITS" if movement.payee else "OTHER_WITHDRAWALS"

@@ -10,6 +10,7 @@ import pytest
 from interbank.v1 import bank_statement_pb2 as pb
 from nodes.rpc.errors import FailedPrecondition
 from tests.simulation.books import checks
+from tests.simulation.books.cash import CashOffice
 from tests.simulation.books.cluster import Cluster, Killed
 from tests.simulation.books.debts import Close
 from tests.simulation.books.history import IBANS, WHY
@@ -43,6 +44,7 @@ class Play(Uploads):
     def __init__(self, cluster: Cluster, random: Random) -> None:
         super().__init__(cluster, random)
         self._ordered = set[str]()
+        self._office = CashOffice(cluster, random, self._note, self._ordered)
         self._transferred: set[tuple[int, str, str]] = set()
         """The window, the debtor and the creditor of each debt whose real money has moved."""
         self._rejected: list[Payout] = []
@@ -52,6 +54,9 @@ class Play(Uploads):
             self._pay: 4,
             self._top_up: 3,
             self._hand_in: 2,
+            self._hand_in_late: 0.4,
+            self._deposit_drawer: 0.4,
+            self._mark_rescued: 1,
             self._fund: 4,
             self._join: 0.4,
             self._upload: 6,
@@ -78,6 +83,7 @@ class Play(Uploads):
     def run(self, days: int) -> None:
         """Play the days, and end with a download of each whole account."""
         self._open_accounts()
+        self._model.movements = checks.read_movements(self._cluster)
         for _ in range(days):
             for hour in sorted(self._random.sample(range(24), _STEPS_PER_DAY)):
                 self._cluster.set_time(datetime.combine(self._today, time(hour, 30), ZONE))
@@ -158,6 +164,7 @@ class Play(Uploads):
         self._ordered.add(payment.transaction_id)
         if is_cash:
             self._model.cash.add(payment.transaction_id)
+            self._office.receipts.add(payment.transaction_id)
 
     def _pay(self) -> None:
         """Let a customer pay another, or get cash from a cashier."""
@@ -168,6 +175,22 @@ class Play(Uploads):
         self._transfer(self._random.choice(list(FLOATS_MINOR)), self._random.choice(_CUSTOMERS))
 
     def _hand_in(self) -> None:
+        self._office.hand_in(self._model, self._random.choice(list(FLOATS_MINOR)))
+
+    def _hand_in_late(self) -> None:
+        """Pay a drawer's cash into the real account, and record its hand-in only after the close."""
+        cashier = next(iter(FLOATS_MINOR))
+        if (drawer_minor := FLOATS_MINOR[cashier] - self._model.balances_minor()[cashier]) > 0:
+            self._note("late hand-in")
+            self._banks[BANK].book(self._today, "cash paid in", drawer_minor)
+            self._close_by_hand()
+            self._office.hand_in(self._model, cashier)
+
+    def _mark_rescued(self) -> None:
+        self._office.mark_rescued(self._model)
+
+    def _deposit_drawer(self) -> None:
+        """Record a hand-in as a plain deposit or withdrawal."""
         cashier = self._random.choice(list(FLOATS_MINOR))
         if drawer_minor := FLOATS_MINOR[cashier] - self._model.balances_minor()[cashier]:
             self._change("DEPOSIT" if drawer_minor > 0 else "WITHDRAWAL", cashier, abs(drawer_minor))
@@ -392,6 +415,8 @@ class Play(Uploads):
         self._signatures.recover(self._cluster.go_back(moment_us), moment_us)
         model = self._model
         model.movements = checks.read_movements(self._cluster)
+        timely_marks = {key: mark for key, mark in model.cash_marks.items() if mark[0] <= moment_us}
+        model.cash_marks = self._backed_up.cash_marks | timely_marks
         for name, records in self._backed_up.accounts.items():
             latest, model.accounts[name] = model.accounts[name], records
             is_started = records.keep_timely(latest, model.credited_ids(), moment_us)
@@ -405,9 +430,11 @@ class Play(Uploads):
 
     def _lose_log_tail(self) -> None:
         """Keep the later transactions, which the banks know. Only the gateway knew which of them were cash."""
+        self._change("DEPOSIT", MEMBERS[0], 4000, is_cash=True)
         self._signatures.recover(self._cluster.lose_log_tail(), self._shipped_at_us)
         self._forgotten_through = self._today
         if self._model.credited_ids().difference(*(records.rows for records in self._shipped.accounts.values())):
             self._note("lost record of a credit")
         self._model.accounts, self._model.cash = self._shipped.accounts, self._shipped.cash
+        self._model.cash_marks = self._shipped.cash_marks
         self._back_up()

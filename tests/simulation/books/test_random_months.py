@@ -12,11 +12,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.ci]
 RUNS_MIN, RUNS_MAX, DAYS = 4, 20, 12
 RARE_EVENTS = {
     "assignment",
+    "cash marked again",
     "close the month",
     "correction",
     "filled gap",
+    "killed hand-in",
     "killed import",
     "killed payout run",
+    "late hand-in",
     "lost record of a credit",
     "marked settlement",
     "refusal",
@@ -28,6 +31,7 @@ RARE_EVENTS = {
     "step back that keeps a credit",
     "upload edited",
     "upload forged",
+    "write-off",
 }
 RARE_INCIDENTS = {
     "corrected upload",
