@@ -178,13 +178,13 @@ def test_a_write_off_survives_a_lost_log_and_rescued_cash_is_marked_again(cluste
     cluster.run("down")
     (cluster.folder / "state" / "gateway.db").unlink()
     shutil.rmtree(cluster.folder / "commit-log")
-    report = cluster.run("recover", "--accept-loss", "--yes").stdout
+    report = cluster.run("recover", "--accept-loss", "--yes").stderr
     cluster.run("up")
     rescued = {
         it["amount_minor"]: it["transaction_id"] for it in cluster.report("account", "rescued")["transactions"]
     }
     assert list(rescued) == [-500, 700, 4000]
-    assert all(transaction_id in report for transaction_id in rescued.values())
+    assert all(transaction_id in report for transaction_id in rescued.values()), report
     cluster.run("account", "mark-cash", rescued[-500], "--reason=receipt")
     page = open_page(cluster, "dave", "/drawers/rescued", viewport=PHONE)
     page.get_by_label("Tick €40.00").check()
