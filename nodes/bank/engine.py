@@ -93,6 +93,10 @@ class BankEngine:
         self._queue: BatchQueue[Event] = BatchQueue()
         self._is_stopping = False
 
+    def sum_in_doubt_minor(self) -> int:
+        """Return the total amount of the holds. It is not part of `status`, which every batch recomputes."""
+        return sum(hold.amount_minor for hold in self._state.participant.ledger.holds.values())
+
     async def run(self) -> None:
         """Process batches until `stop` is called, and then close the store.
 

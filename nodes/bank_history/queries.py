@@ -191,36 +191,42 @@ def _disclose(decisions: Iterable[Decision], bank: str) -> list[Decision]:
 
     The fields are listed, so that a new field stays private. A reason may be another bank's, and is then omitted.
     """
-    return [
-        Decision(
-            decision.sequence,
-            decision.epoch,
-            Transaction(
-                transaction.payment_id,
-                transaction.payer,
-                transaction.payer_bank,
-                transaction.payee,
-                transaction.payee_bank,
-                transaction.amount_minor,
-                transaction.currency,
-                memo="",
-                kind=transaction.kind,
-                reference=transaction.reference,
-                other_initiator=transaction.other_initiator,
-                expires_at_us=transaction.expires_at_us,
-                released_minor=transaction.released_minor,
-                is_remainder=transaction.is_remainder,
-                mandate=transaction.mandate,
-                mandate_terms=transaction.mandate_terms,
-            ),
-            decision.outcome,
-            decision.reason if transaction.payer_bank == transaction.payee_bank else Reason.NONE,
-            decision.created_at_us,
-            decision.decided_at_us,
-        )
-        for decision in decisions
-        if bank in (transaction := decision.transaction).banks and _was_sent(decision)
-    ]
+    return [_with_prepared_fields(decision) for decision in decisions if took_part(bank, decision)]
+
+
+def _with_prepared_fields(decision: Decision) -> Decision:
+    transaction = decision.transaction
+    return Decision(
+        decision.sequence,
+        decision.epoch,
+        Transaction(
+            transaction.payment_id,
+            transaction.payer,
+            transaction.payer_bank,
+            transaction.payee,
+            transaction.payee_bank,
+            transaction.amount_minor,
+            transaction.currency,
+            memo="",
+            kind=transaction.kind,
+            reference=transaction.reference,
+            other_initiator=transaction.other_initiator,
+            expires_at_us=transaction.expires_at_us,
+            released_minor=transaction.released_minor,
+            is_remainder=transaction.is_remainder,
+            mandate=transaction.mandate,
+            mandate_terms=transaction.mandate_terms,
+        ),
+        decision.outcome,
+        decision.reason if transaction.payer_bank == transaction.payee_bank else Reason.NONE,
+        decision.created_at_us,
+        decision.decided_at_us,
+    )
+
+
+def took_part(bank: str, decision: Decision) -> bool:
+    """Return whether the transaction's prepare was sent to ``bank``. A bank may learn of no other transaction."""
+    return bank in decision.transaction.banks and _was_sent(decision)
 
 
 def _was_sent(decision: Decision) -> bool:

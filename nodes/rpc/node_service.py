@@ -1,4 +1,4 @@
-"""NodeService: the status that every node reports to the supervisor and to operators."""
+"""NodeService: the status that every node reports to the supervisor, to operators and to its own bank."""
 
 import os
 import time
@@ -16,7 +16,8 @@ from interbank.v1 import operator_pb2 as pb
 from interbank.v1 import operator_pb2_grpc
 from nodes.common.clock import clock
 from nodes.common.file_watch import FileWatch
-from nodes.rpc.context import Context
+from nodes.rpc.context import Context, current_caller
+from nodes.rpc.errors import PermissionDenied
 from nodes.rpc.server import NodeServer
 from nodes.security.tls import diagnose_certificate
 from nodes.telemetry.log_file import log_errors
@@ -53,6 +54,12 @@ class NodeService(operator_pb2_grpc.NodeServiceServicer):
     async def GetStatus(self, request: pb.GetStatusRequest, context: Context) -> pb.GetStatusResponse:
         """Return the status of this node."""
         return self.status()
+
+    async def GetOwnStatus(self, request: pb.GetOwnStatusRequest, context: Context) -> pb.GetOwnStatusResponse:
+        """Return the status of this node to a caller with the node's own identity."""
+        if current_caller().identity != self._server.tls.identity:
+            raise PermissionDenied("a bank may ask only its own node for its status")
+        return pb.GetOwnStatusResponse(status=self.status())
 
     def status(self) -> pb.GetStatusResponse:
         """Collect the status, without waiting for anything."""

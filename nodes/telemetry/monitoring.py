@@ -18,7 +18,7 @@ from prometheus_client import generate_latest
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
-from interbank.v1.operator_pb2 import GatewayStatus, GetStatusResponse
+from interbank.v1.operator_pb2 import BankPosition, GatewayStatus, GetStatusResponse
 from nodes.common.errors import TransientError
 from nodes.common.tasks import cancel_all
 from nodes.telemetry.metrics import BUCKETS_MS
@@ -101,6 +101,19 @@ METRICS = {
     "bank_net_due_minor": (
         "The net amount that the bank owes all other banks, in minor units. Negative if the bank is owed money."
     ),
+    "bank_in_doubt_minor": "The total amount of the bank's in-doubt transactions, in minor units.",
+    "bank_position_minor": (
+        "The net amount that the other banks owe the bank according to the gateway, in minor units. Negative if"
+        " the bank owes money."
+    ),
+    "bank_open_window": "The number of the open settlement window.",
+    "bank_open_window_minor": (
+        "The amount that the bank has received in the open window minus the amount it has sent, in minor units."
+    ),
+    "bank_debts_minor": "The sum of the bank's unsettled debts from closed windows, in minor units.",
+    "bank_claims_minor": "The sum of the bank's unsettled claims from closed windows, in minor units.",
+    "bank_cap_minor": "The bank's own net debit cap, in minor units. Omitted if the bank has no cap.",
+    "bank_cap_used_minor": "The amount that counts towards the bank's own net debit cap, in minor units.",
     "own_ledger_outbox": (
         "The number of transfers that the bank's node has ordered and the bank's own ledger has not answered yet."
     ),
@@ -154,6 +167,9 @@ def status_samples(status: GetStatusResponse) -> Iterator[Sample]:
         yield "bank_in_doubt", {}, status.bank.in_doubt
         yield "bank_in_doubt_seconds", {}, status.bank.oldest_in_doubt_ms / 1000
         yield "bank_net_due_minor", {}, status.bank.net_due_minor
+        yield "bank_in_doubt_minor", {}, status.bank.in_doubt_minor
+    if status.bank.HasField("position"):
+        yield from _position_samples(status.bank.position)
     if status.bank.HasField("own_ledger"):
         outside = status.bank.own_ledger
         yield "own_ledger_outbox", {}, outside.outbox
@@ -161,6 +177,17 @@ def status_samples(status: GetStatusResponse) -> Iterator[Sample]:
         yield "own_ledger_failing", {}, bool(outside.error)
         yield "own_ledger_stopped", {}, bool(outside.stopped)
         yield "own_ledger_unapplied_total", {}, outside.redirected
+
+
+def _position_samples(position: BankPosition) -> Iterator[Sample]:
+    yield "bank_position_minor", {}, int(position.net_minor)
+    yield "bank_open_window", {}, position.open_window
+    yield "bank_open_window_minor", {}, int(position.open_window_minor)
+    yield "bank_debts_minor", {}, int(position.debts_minor)
+    yield "bank_claims_minor", {}, int(position.claims_minor)
+    yield "bank_cap_used_minor", {}, int(position.cap_used_minor)
+    if position.cap_minor:
+        yield "bank_cap_minor", {}, int(position.cap_minor)
 
 
 def _gateway_samples(gateway: GatewayStatus) -> Iterator[Sample]:

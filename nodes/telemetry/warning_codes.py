@@ -56,6 +56,12 @@ class WarningCode(StrEnum):
     LEDGER_FAILING = auto()
     LEDGER_BEHIND = auto()
     CEILING_NEARLY_REACHED = auto()
+    # Reported only by `cluster bank status`.
+    DEBT_OPEN = auto()
+    CLAIM_OVERDUE = auto()
+    IN_DOUBT_TOO_LONG = auto()
+    NODE_NOT_SERVING = auto()
+    GATEWAY_UNAVAILABLE = auto()
     # Added by the orchestrator.
     ALERTS_FAILING = auto()
     HEARTBEAT_FAILING = auto()

@@ -352,6 +352,11 @@ class BankConfig(NodeConfig):
     The ceiling is a command-line option of the bank, so `cluster apply` cannot change it. Run `cluster down` and
     `cluster up`, or install a new export on the bank's host.
     """
+    memos: bool = False
+    """Whether `cluster bank payments` shows this bank the memos of the transactions in which it takes part, for
+    example for its customers' statements. This includes earlier transactions, and anybody who steals the bank's
+    key can then read those memos too. A change takes effect after `cluster apply`. The default is `false`.
+    """
     bic: Annotated[str, AfterValidator(normalize_bic)] = ""
     """The Business Identifier Code (BIC) of this bank, which has 8 or 11 characters, such as `HDFCINBB`. Payment
     files can identify the bank by its BIC, and camt.053 statements show it. No two banks may have the same BIC.

@@ -651,6 +651,7 @@ class DeclaredBank(google.protobuf.message.Message):
     TOP_UP_TEXT_FIELD_NUMBER: builtins.int
     PAIN_VERSION_FIELD_NUMBER: builtins.int
     PAYOUTS_PER_RUN_FIELD_NUMBER: builtins.int
+    READS_MEMOS_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The name of the bank, such as `HDFC`. Required."""
     addresses: builtins.str
@@ -675,6 +676,8 @@ class DeclaredBank(google.protobuf.message.Message):
     """The version of pain.001 in which payout files are written: `09`, which is the default, or `03`."""
     payouts_per_run: builtins.int
     """The most payouts of one run, up to 5,000. The default is 1,000."""
+    reads_memos: builtins.bool
+    """If true, the bank may read the memos of the transactions in which it takes part."""
     def __init__(
         self,
         *,
@@ -687,9 +690,10 @@ class DeclaredBank(google.protobuf.message.Message):
         top_up_text: builtins.str = ...,
         pain_version: builtins.str = ...,
         payouts_per_run: builtins.int = ...,
+        reads_memos: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor", "net_debit_cap_minor", b"net_debit_cap_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor", "account_holder", b"account_holder", "addresses", b"addresses", "bic", b"bic", "iban", b"iban", "name", b"name", "net_debit_cap_minor", b"net_debit_cap_minor", "pain_version", b"pain_version", "payouts_per_run", b"payouts_per_run", "top_up_text", b"top_up_text"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor", "account_holder", b"account_holder", "addresses", b"addresses", "bic", b"bic", "iban", b"iban", "name", b"name", "net_debit_cap_minor", b"net_debit_cap_minor", "pain_version", b"pain_version", "payouts_per_run", b"payouts_per_run", "reads_memos", b"reads_memos", "top_up_text", b"top_up_text"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor"]) -> typing.Literal["net_debit_cap_minor"] | None: ...
 
 Global___DeclaredBank: typing_extensions.TypeAlias = DeclaredBank

@@ -22,10 +22,13 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
+from interbank.v1 import operator_pb2 as interbank_dot_v1_dot_operator__pb2
+from interbank.v1 import payment_pb2 as interbank_dot_v1_dot_payment__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1einterbank/v1/member_bank.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\"\x16\n\x14GetBankStatusRequest\"M\n\x15GetBankStatusResponse\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x10\n\x08\x63urrency\x18\x02 \x01(\t\x12\x14\n\x0cis_connected\x18\x03 \x01(\x08\x32y\n\x11MemberBankService\x12\x64\n\rGetBankStatus\x12\".interbank.v1.GetBankStatusRequest\x1a#.interbank.v1.GetBankStatusResponse\"\n\x90\x02\x01\xaa\xbb\x18\x03\n\x01\x03\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1einterbank/v1/member_bank.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x1binterbank/v1/operator.proto\x1a\x1ainterbank/v1/payment.proto\"\x16\n\x14GetBankStatusRequest\"\x8b\x02\n\x15GetBankStatusResponse\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x10\n\x08\x63urrency\x18\x02 \x01(\t\x12\x14\n\x0cis_connected\x18\x03 \x01(\x08\x12\x11\n\ttime_zone\x18\x04 \x01(\t\x12,\n\x08position\x18\x05 \x01(\x0b\x32\x1a.interbank.v1.BankPosition\x12%\n\x05\x64\x65\x62ts\x18\x06 \x03(\x0b\x32\x16.interbank.v1.OpenDebt\x12&\n\x06\x63laims\x18\x07 \x03(\x0b\x32\x16.interbank.v1.OpenDebt\x12,\n\x08warnings\x18\x08 \x03(\x0b\x32\x1a.interbank.v1.CodedWarning\"s\n\x08OpenDebt\x12\x0e\n\x06window\x18\x01 \x01(\x04\x12\x12\n\nother_bank\x18\x02 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x03 \x01(\t\x12-\n\tclosed_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"&\n\x14GetBankReportRequest\x12\x0e\n\x06window\x18\x01 \x01(\x04\"\x9b\x02\n\x15GetBankReportResponse\x12\x0e\n\x06window\x18\x01 \x01(\x04\x12-\n\topened_at\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12-\n\tclosed_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x14\n\x0cis_recovered\x18\x04 \x01(\x08\x12\x38\n\x0e\x63ounterparties\x18\x05 \x03(\x0b\x32 .interbank.v1.CounterpartyTotals\x12\x14\n\x0cwithin_count\x18\x06 \x01(\x04\x12\x14\n\x0cwithin_minor\x18\x07 \x01(\t\x12\x18\n\x10items_page_token\x18\x08 \x01(\t\"\x99\x01\n\x12\x43ounterpartyTotals\x12\x12\n\nother_bank\x18\x01 \x01(\t\x12\x11\n\tout_count\x18\x02 \x01(\x04\x12\x11\n\tout_minor\x18\x03 \x01(\t\x12\x10\n\x08in_count\x18\x04 \x01(\x04\x12\x10\n\x08in_minor\x18\x05 \x01(\t\x12\x11\n\tnet_minor\x18\x06 \x01(\t\x12\x12\n\nis_settled\x18\x07 \x01(\x08\"\xdb\x01\n\x17ListBankPaymentsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\x12\x0e\n\x06window\x18\x03 \x01(\x04\x12\x0f\n\x07\x61\x63\x63ount\x18\x04 \x01(\t\x12\x17\n\x0fshort_reference\x18\x05 \x01(\t\x12\x16\n\x0etransaction_id\x18\x06 \x01(\t\x12\x17\n\x0f\x64\x65\x63ided_from_us\x18\x07 \x01(\x03\x12\x19\n\x11\x64\x65\x63ided_before_us\x18\x08 \x01(\x03\x12\x13\n\x0binclude_all\x18\t \x01(\x08\"f\n\x18ListBankPaymentsResponse\x12\x31\n\x08payments\x18\x01 \x03(\x0b\x32\x19.interbank.v1.BankPaymentB\x04\xb0\xbb\x18\x01\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xf6\x02\n\x0b\x42\x61nkPayment\x12\x16\n\x0etransaction_id\x18\x01 \x01(\t\x12\x18\n\x10ledger_reference\x18\x02 \x01(\t\x12\x0e\n\x06window\x18\x03 \x01(\x04\x12\x15\n\rdecided_at_us\x18\x04 \x01(\x03\x12+\n\x04kind\x18\x05 \x01(\x0e\x32\x1d.interbank.v1.TransactionKind\x12&\n\x07outcome\x18\x06 \x01(\x0e\x32\x15.interbank.v1.Outcome\x12+\n\x06reason\x18\x07 \x01(\x0e\x32\x1b.interbank.v1.DeclineReason\x12\x15\n\rpayer_account\x18\x08 \x01(\t\x12\x15\n\rpayee_account\x18\t \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\n \x01(\x03\x12\x1f\n\x17original_transaction_id\x18\x0b \x01(\t\x12\x13\n\x0bis_reversal\x18\x0c \x01(\x08\x12\x12\n\x04memo\x18\r \x01(\tB\x04\xb0\xbb\x18\x01\x32\xce\x02\n\x11MemberBankService\x12\x64\n\rGetBankStatus\x12\".interbank.v1.GetBankStatusRequest\x1a#.interbank.v1.GetBankStatusResponse\"\n\x90\x02\x01\xaa\xbb\x18\x03\n\x01\x03\x12\x64\n\rGetBankReport\x12\".interbank.v1.GetBankReportRequest\x1a#.interbank.v1.GetBankReportResponse\"\n\x90\x02\x01\xaa\xbb\x18\x03\n\x01\x03\x12m\n\x10ListBankPayments\x12%.interbank.v1.ListBankPaymentsRequest\x1a&.interbank.v1.ListBankPaymentsResponse\"\n\x90\x02\x01\xaa\xbb\x18\x03\n\x01\x03\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,12 +36,34 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'interbank.v1.member_bank_pb
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\014interbank.v1Z\030interbank/v1;interbankv1'
+  _globals['_LISTBANKPAYMENTSRESPONSE'].fields_by_name['payments']._loaded_options = None
+  _globals['_LISTBANKPAYMENTSRESPONSE'].fields_by_name['payments']._serialized_options = b'\260\273\030\001'
+  _globals['_BANKPAYMENT'].fields_by_name['memo']._loaded_options = None
+  _globals['_BANKPAYMENT'].fields_by_name['memo']._serialized_options = b'\260\273\030\001'
   _globals['_MEMBERBANKSERVICE'].methods_by_name['GetBankStatus']._loaded_options = None
   _globals['_MEMBERBANKSERVICE'].methods_by_name['GetBankStatus']._serialized_options = b'\220\002\001\252\273\030\003\n\001\003'
-  _globals['_GETBANKSTATUSREQUEST']._serialized_start=75
-  _globals['_GETBANKSTATUSREQUEST']._serialized_end=97
-  _globals['_GETBANKSTATUSRESPONSE']._serialized_start=99
-  _globals['_GETBANKSTATUSRESPONSE']._serialized_end=176
-  _globals['_MEMBERBANKSERVICE']._serialized_start=178
-  _globals['_MEMBERBANKSERVICE']._serialized_end=299
+  _globals['_MEMBERBANKSERVICE'].methods_by_name['GetBankReport']._loaded_options = None
+  _globals['_MEMBERBANKSERVICE'].methods_by_name['GetBankReport']._serialized_options = b'\220\002\001\252\273\030\003\n\001\003'
+  _globals['_MEMBERBANKSERVICE'].methods_by_name['ListBankPayments']._loaded_options = None
+  _globals['_MEMBERBANKSERVICE'].methods_by_name['ListBankPayments']._serialized_options = b'\220\002\001\252\273\030\003\n\001\003'
+  _globals['_GETBANKSTATUSREQUEST']._serialized_start=165
+  _globals['_GETBANKSTATUSREQUEST']._serialized_end=187
+  _globals['_GETBANKSTATUSRESPONSE']._serialized_start=190
+  _globals['_GETBANKSTATUSRESPONSE']._serialized_end=457
+  _globals['_OPENDEBT']._serialized_start=459
+  _globals['_OPENDEBT']._serialized_end=574
+  _globals['_GETBANKREPORTREQUEST']._serialized_start=576
+  _globals['_GETBANKREPORTREQUEST']._serialized_end=614
+  _globals['_GETBANKREPORTRESPONSE']._serialized_start=617
+  _globals['_GETBANKREPORTRESPONSE']._serialized_end=900
+  _globals['_COUNTERPARTYTOTALS']._serialized_start=903
+  _globals['_COUNTERPARTYTOTALS']._serialized_end=1056
+  _globals['_LISTBANKPAYMENTSREQUEST']._serialized_start=1059
+  _globals['_LISTBANKPAYMENTSREQUEST']._serialized_end=1278
+  _globals['_LISTBANKPAYMENTSRESPONSE']._serialized_start=1280
+  _globals['_LISTBANKPAYMENTSRESPONSE']._serialized_end=1382
+  _globals['_BANKPAYMENT']._serialized_start=1385
+  _globals['_BANKPAYMENT']._serialized_end=1759
+  _globals['_MEMBERBANKSERVICE']._serialized_start=1762
+  _globals['_MEMBERBANKSERVICE']._serialized_end=2096
 # @@protoc_insertion_point(module_scope)

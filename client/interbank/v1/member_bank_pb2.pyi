@@ -7,8 +7,13 @@ Totals in this API are decimal strings in minor units (paise for INR), because t
 """
 
 import builtins
+import collections.abc
 import google.protobuf.descriptor
+import google.protobuf.internal.containers
 import google.protobuf.message
+import google.protobuf.timestamp_pb2
+import interbank.v1.operator_pb2
+import interbank.v1.payment_pb2
 import sys
 import typing
 
@@ -41,19 +46,350 @@ class GetBankStatusResponse(google.protobuf.message.Message):
     BANK_FIELD_NUMBER: builtins.int
     CURRENCY_FIELD_NUMBER: builtins.int
     IS_CONNECTED_FIELD_NUMBER: builtins.int
+    TIME_ZONE_FIELD_NUMBER: builtins.int
+    POSITION_FIELD_NUMBER: builtins.int
+    DEBTS_FIELD_NUMBER: builtins.int
+    CLAIMS_FIELD_NUMBER: builtins.int
+    WARNINGS_FIELD_NUMBER: builtins.int
     bank: builtins.str
     """The name of the calling bank."""
     currency: builtins.str
     """The currency of all amounts, as an ISO 4217 code such as `INR`."""
     is_connected: builtins.bool
     """True if the gateway is connected to the bank's node."""
+    time_zone: builtins.str
+    """The cluster's time zone, as an IANA name such as `Asia/Kolkata`."""
+    @property
+    def position(self) -> interbank.v1.operator_pb2.BankPosition:
+        """The bank's position and the use of its cap."""
+
+    @property
+    def debts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___OpenDebt]:
+        """What the bank must pay to other banks for closed windows, oldest first."""
+
+    @property
+    def claims(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___OpenDebt]:
+        """What other banks must pay to this bank for closed windows, oldest first."""
+
+    @property
+    def warnings(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.operator_pb2.CodedWarning]:
+        """What needs the attention of the bank's staff."""
+
     def __init__(
         self,
         *,
         bank: builtins.str = ...,
         currency: builtins.str = ...,
         is_connected: builtins.bool = ...,
+        time_zone: builtins.str = ...,
+        position: interbank.v1.operator_pb2.BankPosition | None = ...,
+        debts: collections.abc.Iterable[Global___OpenDebt] | None = ...,
+        claims: collections.abc.Iterable[Global___OpenDebt] | None = ...,
+        warnings: collections.abc.Iterable[interbank.v1.operator_pb2.CodedWarning] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "currency", b"currency", "is_connected", b"is_connected"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["position", b"position"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["bank", b"bank", "claims", b"claims", "currency", b"currency", "debts", b"debts", "is_connected", b"is_connected", "position", b"position", "time_zone", b"time_zone", "warnings", b"warnings"]) -> None: ...
 
 Global___GetBankStatusResponse: typing_extensions.TypeAlias = GetBankStatusResponse
+
+@typing.final
+class OpenDebt(google.protobuf.message.Message):
+    """A debt between the calling bank and another bank that has not been settled."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    WINDOW_FIELD_NUMBER: builtins.int
+    OTHER_BANK_FIELD_NUMBER: builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+    CLOSED_AT_FIELD_NUMBER: builtins.int
+    window: builtins.int
+    """The number of the window in which the debt arose."""
+    other_bank: builtins.str
+    """The name of the other bank."""
+    amount_minor: builtins.str
+    """The amount of the debt, in minor units, as a decimal string."""
+    @property
+    def closed_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """The time at which the window was closed."""
+
+    def __init__(
+        self,
+        *,
+        window: builtins.int = ...,
+        other_bank: builtins.str = ...,
+        amount_minor: builtins.str = ...,
+        closed_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["closed_at", b"closed_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "closed_at", b"closed_at", "other_bank", b"other_bank", "window", b"window"]) -> None: ...
+
+Global___OpenDebt: typing_extensions.TypeAlias = OpenDebt
+
+@typing.final
+class GetBankReportRequest(google.protobuf.message.Message):
+    """The request message of `GetBankReport`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    WINDOW_FIELD_NUMBER: builtins.int
+    window: builtins.int
+    """The number of the window, or 0 for the window that is currently open."""
+    def _unary_response(self) -> GetBankReportResponse: ...
+    def __init__(
+        self,
+        *,
+        window: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["window", b"window"]) -> None: ...
+
+Global___GetBankReportRequest: typing_extensions.TypeAlias = GetBankReportRequest
+
+@typing.final
+class GetBankReportResponse(google.protobuf.message.Message):
+    """The response message of `GetBankReport`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    WINDOW_FIELD_NUMBER: builtins.int
+    OPENED_AT_FIELD_NUMBER: builtins.int
+    CLOSED_AT_FIELD_NUMBER: builtins.int
+    IS_RECOVERED_FIELD_NUMBER: builtins.int
+    COUNTERPARTIES_FIELD_NUMBER: builtins.int
+    WITHIN_COUNT_FIELD_NUMBER: builtins.int
+    WITHIN_MINOR_FIELD_NUMBER: builtins.int
+    ITEMS_PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    window: builtins.int
+    """The number of the window."""
+    is_recovered: builtins.bool
+    """True if this window is a substitute for windows that were lost with the gateway's database. It contains only
+    the amounts that those windows had settled, and no transactions.
+    """
+    within_count: builtins.int
+    """The number of transfers between two accounts at the calling bank."""
+    within_minor: builtins.str
+    """The total of those transfers, in minor units, as a decimal string."""
+    items_page_token: builtins.str
+    """Pass this value as `page_token` to `ListBankPayments`, together with the `window`, to list exactly the
+    transfers that this report counts, even if the window is still open.
+    """
+    @property
+    def opened_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """The time at which the window was opened. It is not set for the first window."""
+
+    @property
+    def closed_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """The time at which the window was closed. It is not set while the window is open."""
+
+    @property
+    def counterparties(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___CounterpartyTotals]:
+        """The bank's transfers with each other bank, ordered by name."""
+
+    def __init__(
+        self,
+        *,
+        window: builtins.int = ...,
+        opened_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        closed_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        is_recovered: builtins.bool = ...,
+        counterparties: collections.abc.Iterable[Global___CounterpartyTotals] | None = ...,
+        within_count: builtins.int = ...,
+        within_minor: builtins.str = ...,
+        items_page_token: builtins.str = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["closed_at", b"closed_at", "opened_at", b"opened_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["closed_at", b"closed_at", "counterparties", b"counterparties", "is_recovered", b"is_recovered", "items_page_token", b"items_page_token", "opened_at", b"opened_at", "window", b"window", "within_count", b"within_count", "within_minor", b"within_minor"]) -> None: ...
+
+Global___GetBankReportResponse: typing_extensions.TypeAlias = GetBankReportResponse
+
+@typing.final
+class CounterpartyTotals(google.protobuf.message.Message):
+    """The transfers between the customers of the calling bank and those of one other bank in a settlement window."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    OTHER_BANK_FIELD_NUMBER: builtins.int
+    OUT_COUNT_FIELD_NUMBER: builtins.int
+    OUT_MINOR_FIELD_NUMBER: builtins.int
+    IN_COUNT_FIELD_NUMBER: builtins.int
+    IN_MINOR_FIELD_NUMBER: builtins.int
+    NET_MINOR_FIELD_NUMBER: builtins.int
+    IS_SETTLED_FIELD_NUMBER: builtins.int
+    other_bank: builtins.str
+    """The name of the other bank."""
+    out_count: builtins.int
+    """The number of transfers to the other bank."""
+    out_minor: builtins.str
+    """The total of the transfers to the other bank, in minor units, as a decimal string."""
+    in_count: builtins.int
+    """The number of transfers from the other bank."""
+    in_minor: builtins.str
+    """The total of the transfers from the other bank, in minor units, as a decimal string."""
+    net_minor: builtins.str
+    """`in_minor` minus `out_minor`, as a decimal string. It is the calling bank's claim if it is positive, and its
+    debt if it is negative.
+    """
+    is_settled: builtins.bool
+    """True if the window is closed, and that claim or debt has been settled."""
+    def __init__(
+        self,
+        *,
+        other_bank: builtins.str = ...,
+        out_count: builtins.int = ...,
+        out_minor: builtins.str = ...,
+        in_count: builtins.int = ...,
+        in_minor: builtins.str = ...,
+        net_minor: builtins.str = ...,
+        is_settled: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["in_count", b"in_count", "in_minor", b"in_minor", "is_settled", b"is_settled", "net_minor", b"net_minor", "other_bank", b"other_bank", "out_count", b"out_count", "out_minor", b"out_minor"]) -> None: ...
+
+Global___CounterpartyTotals: typing_extensions.TypeAlias = CounterpartyTotals
+
+@typing.final
+class ListBankPaymentsRequest(google.protobuf.message.Message):
+    """The request message of `ListBankPayments`. A transaction must match every filter that is set."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAGE_SIZE_FIELD_NUMBER: builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    WINDOW_FIELD_NUMBER: builtins.int
+    ACCOUNT_FIELD_NUMBER: builtins.int
+    SHORT_REFERENCE_FIELD_NUMBER: builtins.int
+    TRANSACTION_ID_FIELD_NUMBER: builtins.int
+    DECIDED_FROM_US_FIELD_NUMBER: builtins.int
+    DECIDED_BEFORE_US_FIELD_NUMBER: builtins.int
+    INCLUDE_ALL_FIELD_NUMBER: builtins.int
+    page_size: builtins.int
+    """The maximum number of transactions to return. The default and the maximum are both 1,000."""
+    page_token: builtins.str
+    """The `next_page_token` of the previous page. Leave it empty to request the first page."""
+    window: builtins.int
+    """The number of the settlement window, or 0 for all windows."""
+    account: builtins.str
+    """An account at the calling bank, written as `user` or `user@BANK`."""
+    short_reference: builtins.str
+    """The six digits on a receipt, such as `664-846`. Several transactions can have the same reference."""
+    transaction_id: builtins.str
+    """A transaction ID, or a bare payment ID, which matches the transactions of every initiator who has used it."""
+    decided_from_us: builtins.int
+    """The earliest time of the decision, as Unix time in microseconds, or 0 for no limit."""
+    decided_before_us: builtins.int
+    """The time before which the decision was made, as Unix time in microseconds, or 0 for no limit."""
+    include_all: builtins.bool
+    """By default, only the committed transfers between customers are listed, which are those that a report counts.
+    If true, so are authorizations, deposits, withdrawals, settlements, changes to accounts, and the declined
+    transactions on which the bank was asked to vote.
+    """
+    def _unary_response(self) -> ListBankPaymentsResponse: ...
+    def _paged_response(self) -> ListBankPaymentsResponse: ...
+    def __init__(
+        self,
+        *,
+        page_size: builtins.int = ...,
+        page_token: builtins.str = ...,
+        window: builtins.int = ...,
+        account: builtins.str = ...,
+        short_reference: builtins.str = ...,
+        transaction_id: builtins.str = ...,
+        decided_from_us: builtins.int = ...,
+        decided_before_us: builtins.int = ...,
+        include_all: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["account", b"account", "decided_before_us", b"decided_before_us", "decided_from_us", b"decided_from_us", "include_all", b"include_all", "page_size", b"page_size", "page_token", b"page_token", "short_reference", b"short_reference", "transaction_id", b"transaction_id", "window", b"window"]) -> None: ...
+
+Global___ListBankPaymentsRequest: typing_extensions.TypeAlias = ListBankPaymentsRequest
+
+@typing.final
+class ListBankPaymentsResponse(google.protobuf.message.Message):
+    """The response message of `ListBankPayments`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PAYMENTS_FIELD_NUMBER: builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    next_page_token: builtins.str
+    """The value to pass as `page_token` to request the next page. It is empty on the last page."""
+    @property
+    def payments(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankPayment]:
+        """The transactions on this page, newest first. A page can be empty although more pages follow."""
+
+    def __init__(
+        self,
+        *,
+        payments: collections.abc.Iterable[Global___BankPayment] | None = ...,
+        next_page_token: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "payments", b"payments"]) -> None: ...
+
+Global___ListBankPaymentsResponse: typing_extensions.TypeAlias = ListBankPaymentsResponse
+
+@typing.final
+class BankPayment(google.protobuf.message.Message):
+    """A transaction as one of its banks sees it."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TRANSACTION_ID_FIELD_NUMBER: builtins.int
+    LEDGER_REFERENCE_FIELD_NUMBER: builtins.int
+    WINDOW_FIELD_NUMBER: builtins.int
+    DECIDED_AT_US_FIELD_NUMBER: builtins.int
+    KIND_FIELD_NUMBER: builtins.int
+    OUTCOME_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    PAYER_ACCOUNT_FIELD_NUMBER: builtins.int
+    PAYEE_ACCOUNT_FIELD_NUMBER: builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+    ORIGINAL_TRANSACTION_ID_FIELD_NUMBER: builtins.int
+    IS_REVERSAL_FIELD_NUMBER: builtins.int
+    MEMO_FIELD_NUMBER: builtins.int
+    transaction_id: builtins.str
+    """The transaction ID, which begins with `txn_`."""
+    ledger_reference: builtins.str
+    """The payment ID and the initiator, separated by a space. In a bank's own ledger, these are the first two words
+    of the `reference` of each transfer that this transaction caused.
+    """
+    window: builtins.int
+    """The number of the settlement window that contains the decision."""
+    decided_at_us: builtins.int
+    """The time of the decision, as Unix time in microseconds."""
+    kind: interbank.v1.payment_pb2.TransactionKind.ValueType
+    """The kind of the transaction."""
+    outcome: interbank.v1.payment_pb2.Outcome.ValueType
+    """Whether the transaction was committed or declined."""
+    reason: interbank.v1.payment_pb2.DeclineReason.ValueType
+    """The reason for a decline. It is set only if no other bank took part, because it may concern that bank."""
+    payer_account: builtins.str
+    """The account that pays, written as `user@BANK`, or as `@BANK` for a bank itself. In a settlement, it is the
+    debtor.
+    """
+    payee_account: builtins.str
+    """The account that is paid, in the same form. In a settlement, it is the creditor."""
+    amount_minor: builtins.int
+    """The amount of the transaction, in minor units."""
+    original_transaction_id: builtins.str
+    """For a refund, or the end of an authorization, the transaction ID of the original transaction."""
+    is_reversal: builtins.bool
+    """True if this is a refund that the operator has ordered."""
+    memo: builtins.str
+    """The customer's memo. It is set only if the operator lets this bank read memos."""
+    def __init__(
+        self,
+        *,
+        transaction_id: builtins.str = ...,
+        ledger_reference: builtins.str = ...,
+        window: builtins.int = ...,
+        decided_at_us: builtins.int = ...,
+        kind: interbank.v1.payment_pb2.TransactionKind.ValueType = ...,
+        outcome: interbank.v1.payment_pb2.Outcome.ValueType = ...,
+        reason: interbank.v1.payment_pb2.DeclineReason.ValueType = ...,
+        payer_account: builtins.str = ...,
+        payee_account: builtins.str = ...,
+        amount_minor: builtins.int = ...,
+        original_transaction_id: builtins.str = ...,
+        is_reversal: builtins.bool = ...,
+        memo: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "decided_at_us", b"decided_at_us", "is_reversal", b"is_reversal", "kind", b"kind", "ledger_reference", b"ledger_reference", "memo", b"memo", "original_transaction_id", b"original_transaction_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "reason", b"reason", "transaction_id", b"transaction_id", "window", b"window"]) -> None: ...
+
+Global___BankPayment: typing_extensions.TypeAlias = BankPayment

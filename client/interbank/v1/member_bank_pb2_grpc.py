@@ -44,6 +44,16 @@ class MemberBankServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_member__bank__pb2.GetBankStatusRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_member__bank__pb2.GetBankStatusResponse.FromString,
                 _registered_method=True)
+        self.GetBankReport = channel.unary_unary(
+                '/interbank.v1.MemberBankService/GetBankReport',
+                request_serializer=interbank_dot_v1_dot_member__bank__pb2.GetBankReportRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_member__bank__pb2.GetBankReportResponse.FromString,
+                _registered_method=True)
+        self.ListBankPayments = channel.unary_unary(
+                '/interbank.v1.MemberBankService/ListBankPayments',
+                request_serializer=interbank_dot_v1_dot_member__bank__pb2.ListBankPaymentsRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_member__bank__pb2.ListBankPaymentsResponse.FromString,
+                _registered_method=True)
 
 
 class MemberBankServiceServicer(object):
@@ -55,7 +65,29 @@ class MemberBankServiceServicer(object):
     """
 
     def GetBankStatus(self, request, context):
-        """Returns the bank's state as the gateway sees it now.
+        """Returns the bank's position, the use of its cap, and its open debts and claims. It works even if the bank's
+        node is down. That node reports its own state in `NodeService.GetOwnStatus`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetBankReport(self, request, context):
+        """Returns the bank's part of a settlement window. The totals of a closed window never change. The call fails
+        with `NOT_FOUND` if the window does not exist yet.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListBankPayments(self, request, context):
+        """Returns a page of the transactions in which the bank took part, newest first. A transaction between other
+        banks is treated exactly like one that does not exist.
+
+        Errors:
+
+        - `NOT_FOUND`: the window does not exist yet.
+        - `INVALID_ARGUMENT`: a filter is malformed, or the account is at another bank.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -68,6 +100,16 @@ def add_MemberBankServiceServicer_to_server(servicer, server):
                     servicer.GetBankStatus,
                     request_deserializer=interbank_dot_v1_dot_member__bank__pb2.GetBankStatusRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_member__bank__pb2.GetBankStatusResponse.SerializeToString,
+            ),
+            'GetBankReport': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetBankReport,
+                    request_deserializer=interbank_dot_v1_dot_member__bank__pb2.GetBankReportRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_member__bank__pb2.GetBankReportResponse.SerializeToString,
+            ),
+            'ListBankPayments': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListBankPayments,
+                    request_deserializer=interbank_dot_v1_dot_member__bank__pb2.ListBankPaymentsRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_member__bank__pb2.ListBankPaymentsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -102,6 +144,60 @@ class MemberBankService(object):
             '/interbank.v1.MemberBankService/GetBankStatus',
             interbank_dot_v1_dot_member__bank__pb2.GetBankStatusRequest.SerializeToString,
             interbank_dot_v1_dot_member__bank__pb2.GetBankStatusResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetBankReport(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.MemberBankService/GetBankReport',
+            interbank_dot_v1_dot_member__bank__pb2.GetBankReportRequest.SerializeToString,
+            interbank_dot_v1_dot_member__bank__pb2.GetBankReportResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListBankPayments(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.MemberBankService/ListBankPayments',
+            interbank_dot_v1_dot_member__bank__pb2.ListBankPaymentsRequest.SerializeToString,
+            interbank_dot_v1_dot_member__bank__pb2.ListBankPaymentsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -44,7 +44,39 @@ _MemberBankServiceGetBankStatusType = typing_extensions.TypeVar(
     ],
 )
 
-class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType]):
+_MemberBankServiceGetBankReportType = typing_extensions.TypeVar(
+    '_MemberBankServiceGetBankReportType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.GetBankReportRequest,
+        interbank.v1.member_bank_pb2.GetBankReportResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.GetBankReportRequest,
+        interbank.v1.member_bank_pb2.GetBankReportResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.GetBankReportRequest,
+        interbank.v1.member_bank_pb2.GetBankReportResponse,
+    ],
+)
+
+_MemberBankServiceListBankPaymentsType = typing_extensions.TypeVar(
+    '_MemberBankServiceListBankPaymentsType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
+        interbank.v1.member_bank_pb2.ListBankPaymentsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
+        interbank.v1.member_bank_pb2.ListBankPaymentsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
+        interbank.v1.member_bank_pb2.ListBankPaymentsResponse,
+    ],
+)
+
+class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType, _MemberBankServiceGetBankReportType, _MemberBankServiceListBankPaymentsType]):
     """Serves a member bank with what concerns that bank alone. The gateway serves it.
 
     The caller's certificate identifies the bank, so no request names it. Every call fails with `PERMISSION_DENIED`
@@ -58,6 +90,14 @@ class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType])
             interbank.v1.member_bank_pb2.GetBankStatusRequest,
             interbank.v1.member_bank_pb2.GetBankStatusResponse,
         ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.member_bank_pb2.GetBankReportRequest,
+            interbank.v1.member_bank_pb2.GetBankReportResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
+            interbank.v1.member_bank_pb2.ListBankPaymentsResponse,
+        ],
     ], channel: grpc.Channel) -> None: ...
 
     @typing.overload
@@ -66,15 +106,48 @@ class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType])
             interbank.v1.member_bank_pb2.GetBankStatusRequest,
             interbank.v1.member_bank_pb2.GetBankStatusResponse,
         ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.member_bank_pb2.GetBankReportRequest,
+            interbank.v1.member_bank_pb2.GetBankReportResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
+            interbank.v1.member_bank_pb2.ListBankPaymentsResponse,
+        ],
     ], channel: grpc.aio.Channel) -> None: ...
 
     GetBankStatus: _MemberBankServiceGetBankStatusType
-    """Returns the bank's state as the gateway sees it now."""
+    """Returns the bank's position, the use of its cap, and its open debts and claims. It works even if the bank's
+    node is down. That node reports its own state in `NodeService.GetOwnStatus`.
+    """
+
+    GetBankReport: _MemberBankServiceGetBankReportType
+    """Returns the bank's part of a settlement window. The totals of a closed window never change. The call fails
+    with `NOT_FOUND` if the window does not exist yet.
+    """
+
+    ListBankPayments: _MemberBankServiceListBankPaymentsType
+    """Returns a page of the transactions in which the bank took part, newest first. A transaction between other
+    banks is treated exactly like one that does not exist.
+
+    Errors:
+
+    - `NOT_FOUND`: the window does not exist yet.
+    - `INVALID_ARGUMENT`: a filter is malformed, or the account is at another bank.
+    """
 
 MemberBankServiceAsyncStub: typing_extensions.TypeAlias = MemberBankServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.member_bank_pb2.GetBankStatusRequest,
         interbank.v1.member_bank_pb2.GetBankStatusResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.GetBankReportRequest,
+        interbank.v1.member_bank_pb2.GetBankReportResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
+        interbank.v1.member_bank_pb2.ListBankPaymentsResponse,
     ],
 ]
 
@@ -92,6 +165,33 @@ class MemberBankServiceServicer(metaclass=abc.ABCMeta):
         request: interbank.v1.member_bank_pb2.GetBankStatusRequest,
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.member_bank_pb2.GetBankStatusResponse, collections.abc.Awaitable[interbank.v1.member_bank_pb2.GetBankStatusResponse]]:
-        """Returns the bank's state as the gateway sees it now."""
+        """Returns the bank's position, the use of its cap, and its open debts and claims. It works even if the bank's
+        node is down. That node reports its own state in `NodeService.GetOwnStatus`.
+        """
+
+    @abc.abstractmethod
+    def GetBankReport(
+        self,
+        request: interbank.v1.member_bank_pb2.GetBankReportRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.member_bank_pb2.GetBankReportResponse, collections.abc.Awaitable[interbank.v1.member_bank_pb2.GetBankReportResponse]]:
+        """Returns the bank's part of a settlement window. The totals of a closed window never change. The call fails
+        with `NOT_FOUND` if the window does not exist yet.
+        """
+
+    @abc.abstractmethod
+    def ListBankPayments(
+        self,
+        request: interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.member_bank_pb2.ListBankPaymentsResponse, collections.abc.Awaitable[interbank.v1.member_bank_pb2.ListBankPaymentsResponse]]:
+        """Returns a page of the transactions in which the bank took part, newest first. A transaction between other
+        banks is treated exactly like one that does not exist.
+
+        Errors:
+
+        - `NOT_FOUND`: the window does not exist yet.
+        - `INVALID_ARGUMENT`: a filter is malformed, or the account is at another bank.
+        """
 
 def add_MemberBankServiceServicer_to_server(servicer: MemberBankServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -421,6 +421,40 @@ class GetStatusResponse(google.protobuf.message.Message):
 Global___GetStatusResponse: typing_extensions.TypeAlias = GetStatusResponse
 
 @typing.final
+class GetOwnStatusRequest(google.protobuf.message.Message):
+    """The request message of `GetOwnStatus`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def _unary_response(self) -> GetOwnStatusResponse: ...
+    def __init__(
+        self,
+    ) -> None: ...
+
+Global___GetOwnStatusRequest: typing_extensions.TypeAlias = GetOwnStatusRequest
+
+@typing.final
+class GetOwnStatusResponse(google.protobuf.message.Message):
+    """The response message of `GetOwnStatus`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    STATUS_FIELD_NUMBER: builtins.int
+    @property
+    def status(self) -> Global___GetStatusResponse:
+        """The status of the bank's node."""
+
+    def __init__(
+        self,
+        *,
+        status: Global___GetStatusResponse | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["status", b"status"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["status", b"status"]) -> None: ...
+
+Global___GetOwnStatusResponse: typing_extensions.TypeAlias = GetOwnStatusResponse
+
+@typing.final
 class CodedWarning(google.protobuf.message.Message):
     """A problem that an operator should fix."""
 
@@ -827,6 +861,8 @@ class BankStatus(google.protobuf.message.Message):
     CURRENCY_FIELD_NUMBER: builtins.int
     OWN_LEDGER_FIELD_NUMBER: builtins.int
     CEILING_ROOM_MINOR_FIELD_NUMBER: builtins.int
+    IN_DOUBT_MINOR_FIELD_NUMBER: builtins.int
+    POSITION_FIELD_NUMBER: builtins.int
     in_doubt: builtins.int
     """The number of transactions for which the bank has voted yes but has not received the decision."""
     oldest_in_doubt_ms: builtins.int
@@ -843,9 +879,17 @@ class BankStatus(google.protobuf.message.Message):
     """How much more the bank may owe its customers before it reaches its ceiling, in minor units. It is set only if
     the bank has a ceiling.
     """
+    in_doubt_minor: builtins.int
+    """The total amount of the transactions that `in_doubt` counts, in minor units."""
     @property
     def own_ledger(self) -> Global___OwnLedgerStatus:
         """The state of the connection to the bank's own ledger. It is set only if the bank keeps its own ledger."""
+
+    @property
+    def position(self) -> Global___BankPosition:
+        """The bank's position as the gateway reported it within the last few seconds. It is set only if the node serves
+        metrics, and the gateway has answered the node's latest request.
+        """
 
     def __init__(
         self,
@@ -858,12 +902,60 @@ class BankStatus(google.protobuf.message.Message):
         currency: builtins.str = ...,
         own_ledger: Global___OwnLedgerStatus | None = ...,
         ceiling_room_minor: builtins.int | None = ...,
+        in_doubt_minor: builtins.int = ...,
+        position: Global___BankPosition | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor", "ceiling_room_minor", b"ceiling_room_minor", "own_ledger", b"own_ledger"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor", "ceiling_room_minor", b"ceiling_room_minor", "currency", b"currency", "customers", b"customers", "gateway_is_connected", b"gateway_is_connected", "in_doubt", b"in_doubt", "net_due_minor", b"net_due_minor", "oldest_in_doubt_ms", b"oldest_in_doubt_ms", "own_ledger", b"own_ledger"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor", "ceiling_room_minor", b"ceiling_room_minor", "own_ledger", b"own_ledger", "position", b"position"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor", "ceiling_room_minor", b"ceiling_room_minor", "currency", b"currency", "customers", b"customers", "gateway_is_connected", b"gateway_is_connected", "in_doubt", b"in_doubt", "in_doubt_minor", b"in_doubt_minor", "net_due_minor", b"net_due_minor", "oldest_in_doubt_ms", b"oldest_in_doubt_ms", "own_ledger", b"own_ledger", "position", b"position"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor"]) -> typing.Literal["ceiling_room_minor"] | None: ...
 
 Global___BankStatus: typing_extensions.TypeAlias = BankStatus
+
+@typing.final
+class BankPosition(google.protobuf.message.Message):
+    """What one bank owes and is owed, according to the gateway. Amounts are decimal strings in minor units."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NET_MINOR_FIELD_NUMBER: builtins.int
+    OPEN_WINDOW_FIELD_NUMBER: builtins.int
+    OPEN_WINDOW_MINOR_FIELD_NUMBER: builtins.int
+    DEBTS_MINOR_FIELD_NUMBER: builtins.int
+    CLAIMS_MINOR_FIELD_NUMBER: builtins.int
+    CAP_MINOR_FIELD_NUMBER: builtins.int
+    CAP_USED_MINOR_FIELD_NUMBER: builtins.int
+    net_minor: builtins.str
+    """The net amount that the other banks owe this bank, which is `open_window_minor` plus `claims_minor` minus
+    `debts_minor`. It is negative if the bank owes money.
+    """
+    open_window: builtins.int
+    """The number of the open settlement window."""
+    open_window_minor: builtins.str
+    """The amount that the bank has received in the open window, minus the amount that it has sent."""
+    debts_minor: builtins.str
+    """The sum of the bank's unsettled debts from closed windows, without deducting its claims."""
+    claims_minor: builtins.str
+    """The sum of the bank's unsettled claims from closed windows."""
+    cap_minor: builtins.str
+    """The bank's net debit cap. It is empty if the bank has none."""
+    cap_used_minor: builtins.str
+    """The amount that counts towards the cap, including open authorizations and payments in flight. It can be
+    negative, and it can exceed the cap.
+    """
+    def __init__(
+        self,
+        *,
+        net_minor: builtins.str = ...,
+        open_window: builtins.int = ...,
+        open_window_minor: builtins.str = ...,
+        debts_minor: builtins.str = ...,
+        claims_minor: builtins.str = ...,
+        cap_minor: builtins.str = ...,
+        cap_used_minor: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cap_minor", b"cap_minor", "cap_used_minor", b"cap_used_minor", "claims_minor", b"claims_minor", "debts_minor", b"debts_minor", "net_minor", b"net_minor", "open_window", b"open_window", "open_window_minor", b"open_window_minor"]) -> None: ...
+
+Global___BankPosition: typing_extensions.TypeAlias = BankPosition
 
 @typing.final
 class OwnLedgerStatus(google.protobuf.message.Message):

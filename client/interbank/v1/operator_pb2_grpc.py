@@ -40,6 +40,11 @@ class NodeServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_operator__pb2.GetStatusRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_operator__pb2.GetStatusResponse.FromString,
                 _registered_method=True)
+        self.GetOwnStatus = channel.unary_unary(
+                '/interbank.v1.NodeService/GetOwnStatus',
+                request_serializer=interbank_dot_v1_dot_operator__pb2.GetOwnStatusRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_operator__pb2.GetOwnStatusResponse.FromString,
+                _registered_method=True)
 
 
 class NodeServiceServicer(object):
@@ -53,6 +58,14 @@ class NodeServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetOwnStatus(self, request, context):
+        """Returns the same status as `GetStatus` to the bank that runs this node. The gateway, and the node of any other
+        bank, fail the call with `PERMISSION_DENIED`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_NodeServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -60,6 +73,11 @@ def add_NodeServiceServicer_to_server(servicer, server):
                     servicer.GetStatus,
                     request_deserializer=interbank_dot_v1_dot_operator__pb2.GetStatusRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_operator__pb2.GetStatusResponse.SerializeToString,
+            ),
+            'GetOwnStatus': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetOwnStatus,
+                    request_deserializer=interbank_dot_v1_dot_operator__pb2.GetOwnStatusRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_operator__pb2.GetOwnStatusResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -90,6 +108,33 @@ class NodeService(object):
             '/interbank.v1.NodeService/GetStatus',
             interbank_dot_v1_dot_operator__pb2.GetStatusRequest.SerializeToString,
             interbank_dot_v1_dot_operator__pb2.GetStatusResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetOwnStatus(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.NodeService/GetOwnStatus',
+            interbank_dot_v1_dot_operator__pb2.GetOwnStatusRequest.SerializeToString,
+            interbank_dot_v1_dot_operator__pb2.GetOwnStatusResponse.FromString,
             options,
             channel_credentials,
             insecure,

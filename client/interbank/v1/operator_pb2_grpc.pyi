@@ -48,7 +48,23 @@ _NodeServiceGetStatusType = typing_extensions.TypeVar(
     ],
 )
 
-class NodeServiceStub(typing.Generic[_NodeServiceGetStatusType]):
+_NodeServiceGetOwnStatusType = typing_extensions.TypeVar(
+    '_NodeServiceGetOwnStatusType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.GetOwnStatusRequest,
+        interbank.v1.operator_pb2.GetOwnStatusResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.GetOwnStatusRequest,
+        interbank.v1.operator_pb2.GetOwnStatusResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.GetOwnStatusRequest,
+        interbank.v1.operator_pb2.GetOwnStatusResponse,
+    ],
+)
+
+class NodeServiceStub(typing.Generic[_NodeServiceGetStatusType, _NodeServiceGetOwnStatusType]):
     """Reports the status of one node. The gateway and every bank serve it."""
 
     @typing.overload
@@ -56,6 +72,10 @@ class NodeServiceStub(typing.Generic[_NodeServiceGetStatusType]):
         grpc.UnaryUnaryMultiCallable[
             interbank.v1.operator_pb2.GetStatusRequest,
             interbank.v1.operator_pb2.GetStatusResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.GetOwnStatusRequest,
+            interbank.v1.operator_pb2.GetOwnStatusResponse,
         ],
     ], channel: grpc.Channel) -> None: ...
 
@@ -65,15 +85,28 @@ class NodeServiceStub(typing.Generic[_NodeServiceGetStatusType]):
             interbank.v1.operator_pb2.GetStatusRequest,
             interbank.v1.operator_pb2.GetStatusResponse,
         ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.operator_pb2.GetOwnStatusRequest,
+            interbank.v1.operator_pb2.GetOwnStatusResponse,
+        ],
     ], channel: grpc.aio.Channel) -> None: ...
 
     GetStatus: _NodeServiceGetStatusType
     """Reports whether the node is ready, and returns a summary of its state."""
 
+    GetOwnStatus: _NodeServiceGetOwnStatusType
+    """Returns the same status as `GetStatus` to the bank that runs this node. The gateway, and the node of any other
+    bank, fail the call with `PERMISSION_DENIED`.
+    """
+
 NodeServiceAsyncStub: typing_extensions.TypeAlias = NodeServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.operator_pb2.GetStatusRequest,
         interbank.v1.operator_pb2.GetStatusResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.operator_pb2.GetOwnStatusRequest,
+        interbank.v1.operator_pb2.GetOwnStatusResponse,
     ],
 ]
 
@@ -87,6 +120,16 @@ class NodeServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[interbank.v1.operator_pb2.GetStatusResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.GetStatusResponse]]:
         """Reports whether the node is ready, and returns a summary of its state."""
+
+    @abc.abstractmethod
+    def GetOwnStatus(
+        self,
+        request: interbank.v1.operator_pb2.GetOwnStatusRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.operator_pb2.GetOwnStatusResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.GetOwnStatusResponse]]:
+        """Returns the same status as `GetStatus` to the bank that runs this node. The gateway, and the node of any other
+        bank, fail the call with `PERMISSION_DENIED`.
+        """
 
 def add_NodeServiceServicer_to_server(servicer: NodeServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
 

@@ -221,13 +221,17 @@ def list_repairs(then: User, now: User, kept: User, now_us: int) -> Iterator[Rep
 
 def take_settings_back(then: RegistryChange, now: RegistryChange) -> RegistryChange:
     """Return the banks, the login providers and the safeguards after going back. A retired bank stays retired."""
-    caps = {bank.name: bank.net_debit_cap_minor for bank in now.banks or ()}
+    current = {bank.name: bank for bank in now.banks or ()}
     return replace(
         then,
         banks=tuple(
-            replace(bank, net_debit_cap_minor=_lower(bank.net_debit_cap_minor, caps[bank.name]))
+            replace(
+                bank,
+                net_debit_cap_minor=_lower(bank.net_debit_cap_minor, current[bank.name].net_debit_cap_minor),
+                reads_memos=bank.reads_memos and current[bank.name].reads_memos,
+            )
             for bank in then.banks or ()
-            if bank.name in caps
+            if bank.name in current
         ),
         providers=tuple(provider for provider in then.providers if provider in now.providers),
         second_approver=then.second_approver or now.second_approver,

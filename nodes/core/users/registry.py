@@ -253,6 +253,8 @@ class Bank(Record, frozen=True):
     """The version of pain.001 in which the real bank accepts payout files."""
     payouts_per_run: int = 1000
     """The most transfers that the real bank accepts in one payout file."""
+    reads_memos: bool = False
+    """Whether the bank may read the memos of its own transactions."""
 
 
 class RegistryChange(Record, frozen=True):
@@ -669,6 +671,7 @@ def describe_banks(old: Mapping[str, Bank], new: Mapping[str, Bank]) -> dict[str
     """Return a human-readable description of the change to each bank that was admitted, removed or modified."""
     labels = {"addresses": "address", "net_debit_cap_minor": "net debit cap", "bic": "BIC", "iban": "IBAN"}
     labels |= {"top_up_text": "top-up text", "pain_version": "version of pain.001"}
+    labels |= {"reads_memos": "access to memos"}
     descriptions = dict.fromkeys(old.keys() - new.keys(), "removed") | dict.fromkeys(
         new.keys() - old.keys(), "admitted"
     )

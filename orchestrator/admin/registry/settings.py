@@ -62,6 +62,7 @@ def _declare_bank(config: ClusterConfig, name: str) -> pb.DeclaredBank:
         top_up_text=bank.top_up_text,
         pain_version=bank.pain_version,
         payouts_per_run=bank.payouts_per_run,
+        reads_memos=bank.memos,
     )
 
 

@@ -14,6 +14,8 @@ if TYPE_CHECKING:
     from interbank.tls import Tls
     from orchestrator.admin.bank.client import BankClient
 
+_LOOPBACK = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104 - nothing listens here
+
 
 def bank_options(command: Any) -> Any:
     """Add ``--folder``, ``--bank`` and ``--gateway``, whose values are the arguments of `connect`."""
@@ -77,3 +79,16 @@ def find_gateway(*, folder: Path, bank: str | None, gateway: str | None) -> tupl
     if not is_address_list(gateway):
         raise click.UsageError(f"the gateway's address must have the form HOST:PORT, but is {gateway!r}")
     return gateway, tls
+
+
+def find_node(folder: Path, bank: str) -> list[str]:
+    """Return the addresses of the bank's processes, or none if the directory has only the bank's certificate."""
+    from orchestrator.config.cluster_yaml import load_config
+
+    paths = ClusterFolder(folder.absolute())
+    if paths.config.exists():
+        config = load_config(paths.config)
+        return config.addresses[bank].split(",") if bank in config.banks else []
+    host, _, port = read_start_options(paths.root).get("listen", "").rpartition(":")
+    # The advertised address may be that of a router, which need not be reachable from behind it.
+    return [f"{_LOOPBACK.get(host, host)}:{port}"] if port else []

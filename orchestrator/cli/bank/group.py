@@ -2,6 +2,7 @@
 
 import click
 
+from orchestrator.cli.bank.payments import bank_payments, bank_report
 from orchestrator.cli.bank.status import bank_status
 from orchestrator.cli.options import Group
 
@@ -17,3 +18,5 @@ def bank() -> None:
 
 
 bank.add_command(bank_status)
+bank.add_command(bank_report)
+bank.add_command(bank_payments)

@@ -111,7 +111,7 @@ def cluster_settings(config: ClusterConfig) -> dict[str, Any]:
     for name, server in config.web.items():
         settings[name] = server.model_dump(mode="json", exclude=None if server.replicas else {"address", "listen"})
     applied = {"net_debit_cap", "bic", "iban", "account_holder", "top_up_text", "oidc"}
-    applied |= {"pain_version", "payouts_per_run"}
+    applied |= {"pain_version", "payouts_per_run", "memos"}
     for name, bank in config.banks.items():
         settings[f"banks.{name}"] = bank.model_dump(mode="json", exclude={"address", "listen", "runs", *applied})
     return settings

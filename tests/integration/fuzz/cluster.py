@@ -739,7 +739,7 @@ def stored_certificates() -> StoredCertificates:
 def _add_node_services(services: Any, describe: Any) -> None:
     """Add the services that every process serves for itself."""
     dates = dict.fromkeys(("not_before", "not_after", "ca_not_after"), datetime.now(UTC))
-    tls = SimpleNamespace(serial="1", authorities=(), revoked={}, is_revoked=False, **dates)
+    tls = SimpleNamespace(identity=HDFC, serial="1", authorities=(), revoked={}, is_revoked=False, **dates)
     server = SimpleNamespace(tls=tls, watch=SimpleNamespace(errors=[]), rejections=Counter(), caller_expiries=dict)
     node: Any = NodeService(name="x", role="x", instance="", describe=describe, server=server)  # type: ignore[arg-type]
     operator_pb2_grpc.add_NodeServiceServicer_to_server(node, services)

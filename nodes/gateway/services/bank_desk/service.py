@@ -10,6 +10,8 @@ from interbank.v1 import member_bank_pb2_grpc
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.services.bank_desk.payments import list_payments
+from nodes.gateway.services.bank_desk.report import read_report
 from nodes.gateway.services.bank_desk.status import read_status
 from nodes.gateway.services.member_banks.registration import calling_bank
 from nodes.gateway.services.payments.submitter import Submitter
@@ -31,3 +33,14 @@ class MemberBankService(member_bank_pb2_grpc.MemberBankServiceServicer):
     async def GetBankStatus(self, request: pb.GetBankStatusRequest, context: Context) -> pb.GetBankStatusResponse:
         """Return the state of the calling bank."""
         return await read_status(self._engine, self._access, self._calling_bank())
+
+    async def GetBankReport(self, request: pb.GetBankReportRequest, context: Context) -> pb.GetBankReportResponse:
+        """Return the calling bank's part of a settlement window."""
+        return await self._engine.query(partial(read_report, self._calling_bank(), request.window))
+
+    async def ListBankPayments(
+        self, request: pb.ListBankPaymentsRequest, context: Context
+    ) -> pb.ListBankPaymentsResponse:
+        """Return one page of the calling bank's transactions."""
+        name = self._calling_bank()
+        return await list_payments(self._engine, self._access.registry.banks[name], request)

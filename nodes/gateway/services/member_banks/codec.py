@@ -63,7 +63,9 @@ def banks_from_proto(messages: Iterable[pb.DeclaredBank]) -> dict[str, Bank]:
         check_field(
             "banks", per_run <= PAYOUTS_PER_RUN_MAX, f"must have at most {PAYOUTS_PER_RUN_MAX:,} payouts per run"
         )
-        banks[each.name] = Bank(each.name, each.addresses, cap_minor, bic, iban, holder, text, version, per_run)
+        banks[each.name] = Bank(
+            each.name, each.addresses, cap_minor, bic, iban, holder, text, version, per_run, each.reads_memos
+        )
     return banks
 
 

@@ -1,4 +1,4 @@
-"""The operator's search of the decision log.
+"""The search of the decision log, for the operator's staff and for the banks.
 
 The search index (`nodes.storage.search`) applies the conditions. Most searches need one index term, but an amount
 combined with a user or an end-to-end ID needs two. If both terms are common but rarely occur together, the index
@@ -10,6 +10,7 @@ A receipt's reference is the exception: it is computed for each decision that me
 """
 
 import time
+from collections.abc import Callable, Collection
 from functools import partial
 from itertools import count
 
@@ -18,7 +19,7 @@ from interbank.sanitize import validate_memo
 from interbank.v1 import operator_pb2 as pb
 from nodes.core.closed_loop.short_references import parse_short_reference
 from nodes.core.kinds import LISTED
-from nodes.core.models import BY_OPERATOR, Decision, Outcome
+from nodes.core.models import BY_OPERATOR, Decision, Kind, Outcome
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.payments.lookup import find_window, parse_id
@@ -37,6 +38,25 @@ _SEQUENCE_MAX = 2**63 - 1
 
 async def search_payments(engine: PaymentEngine, request: pb.SearchPaymentsRequest) -> pb.SearchPaymentsResponse:
     """Return one page of the matching decisions, as described in operator.proto. Raises `RpcError`."""
+    found, next_before = await find_page(engine, request, min(request.page_size or _PAGE_DEFAULT, _PAGE_MAX))
+    response = pb.SearchPaymentsResponse(next_before=next_before)
+    response.payments.extend(await engine.read(partial(_describe, found)))
+    if next_before:
+        response.searched_back_to_us = await engine.read(partial(_read_time_us, next_before))
+    return response
+
+
+async def find_page(
+    engine: PaymentEngine,
+    request: pb.SearchPaymentsRequest,
+    size: int,
+    kinds: Collection[Kind] = frozenset(Kind),
+    is_visible: Callable[[Decision], bool] = lambda _: True,
+) -> tuple[list[Decision], int]:
+    """Return up to ``size`` matches, and the ``before`` of the next page, or 0 at the end. Raises `RpcError`.
+
+    A decision that is not visible, or is of another kind, neither fills the page nor causes another page.
+    """
     for field, is_valid in (("user", is_user_name), ("bank", is_bank_name)):
         if (name := getattr(request, field)) and not is_valid(name):
             raise invalid_fields((field, f"must be empty or the name of a {field}"))
@@ -49,25 +69,22 @@ async def search_payments(engine: PaymentEngine, request: pb.SearchPaymentsReque
         if not request.short_reference:
             raise invalid_fields(("short_reference", "must be the six digits on a receipt, such as 664-846"))
     stop_s = time.monotonic() + SCAN_S
-    size = min(request.page_size or _PAGE_DEFAULT, _PAGE_MAX)
     window = await engine.query(lambda state: find_window(state, request.window)) if request.window else None
-    query, found = _to_query(request), list[Decision]()
+    query, found = _to_query(request, kinds), list[Decision]()
     until = request.before - 1 if request.before else _SEQUENCE_MAX
     rest = range(min(until, window.until), window.after, -1) if window else range(until, 0, -1)
     for step in count(1):
         # One more than a page shows whether there is another page.
-        more, rest = await engine.read(partial(_step, request, query, rest, size + 1 - len(found)))
-        found += more
+        limit = min(size - len(found), _PAGE_MAX) + 1
+        more, rest = await engine.read(partial(_step, request, query, rest, limit))
+        found += [decision for decision in more if decision.transaction.kind in kinds and is_visible(decision)]
         if request.short_reference and time.monotonic() >= stop_s:
             break
         if len(found) > size or not rest or (step == _STEPS_MAX and len(query.clauses) > 1):
             break
-    before = rest.start + 1 if rest else 0
-    response = pb.SearchPaymentsResponse(next_before=found[size - 1].sequence if len(found) > size else before)
-    response.payments.extend(await engine.read(partial(_describe, found[:size])))
-    if response.next_before:
-        response.searched_back_to_us = await engine.read(partial(_read_time_us, response.next_before))
-    return response
+    if len(found) > size:
+        return found[:size], found[size - 1].sequence
+    return found, rest.start + 1 if rest else 0
 
 
 async def _read_time_us(sequence: int, state: ReadState) -> int:
@@ -91,7 +108,7 @@ async def _describe(decisions: list[Decision], state: ReadState) -> list[pb.Foun
     return rows
 
 
-def _to_query(request: pb.SearchPaymentsRequest) -> terms.Query:
+def _to_query(request: pb.SearchPaymentsRequest, kinds: Collection[Kind]) -> terms.Query:
     clauses = [terms.by_amount(request.amount_minor, request.bank)] if request.amount_minor else []
     if request.end_to_end_id:
         clauses.append(terms.by_end_to_end_id(request.end_to_end_id, request.user, request.bank))
@@ -99,7 +116,7 @@ def _to_query(request: pb.SearchPaymentsRequest) -> terms.Query:
         clauses.append(terms.by_user(request.user, request.bank))
 
     def is_wanted(category: terms.Category) -> bool:
-        if request.short_reference and category.kind not in LISTED:
+        if category.kind not in kinds or (request.short_reference and category.kind not in LISTED):
             return False
         outcome = Outcome.COMMITTED if category.is_committed else Outcome.DECLINED
         return request.kind in (0, category.kind) and request.outcome in (0, outcome)

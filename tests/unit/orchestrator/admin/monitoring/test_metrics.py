@@ -171,6 +171,7 @@ def test_each_node_has_its_own_samples(scrape):
         "bank_connected": 0,
         "bank_in_doubt": 2,
         "bank_in_doubt_seconds": 1.5,
+        "bank_in_doubt_minor": 0,
         "bank_net_due_minor": -1_250,
     }
     assert samples(text, node="SBI")["node_ready"] == 0
@@ -207,7 +208,10 @@ def test_promtool_finds_nothing_wrong_with_the_metrics(scrape):
 
 def test_the_nodes_serve_every_metric_that_is_described_or_that_an_alert_names():
     partial = GetStatusResponse(gateway={"balance_check": "PARTIAL", "unchecked_banks": ["SBI"]})
-    served = {name for status in (GATEWAY, BANK, OWN_LEDGER, partial) for name, _, _ in status_samples(status)}
+    amounts = ("net", "open_window", "debts", "claims", "cap", "cap_used")
+    member = GetStatusResponse(bank={"position": {f"{name}_minor": "1" for name in amounts}})
+    statuses = GATEWAY, BANK, OWN_LEDGER, partial, member
+    served = {name for status in statuses for name, _, _ in status_samples(status)}
     named = {name for rule in RULES for name in re.findall(r"interbank_(\w+)", rule["expr"])}
     assert named - served == {"supervisor_responding"}
     assert set(METRICS) - served == {"payment_seconds"}  # a histogram's samples have suffixes

@@ -18,6 +18,7 @@ FORGED = {
         "top_up_text": "Pay the thief.",
         "pain_version": "03",
         "payouts_per_run": 7,
+        "reads_memos": True,
     },
     "DeclaredProvider": {
         "issuer": "https://thief.example",

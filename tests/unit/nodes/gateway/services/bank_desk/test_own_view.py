@@ -1,0 +1,290 @@
+"""What each of three banks sees of its own business, through its commands and a gateway without a network."""
+
+import asyncio
+import csv
+import io
+import json
+from collections import Counter
+from contextlib import nullcontext
+from uuid import uuid4
+
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from interbank.names import Identity, PeerKind, format_transaction_id
+from interbank.v1 import member_bank_pb2 as pb
+from interbank.v1 import settlement_pb2
+from nodes.common.clock import clock
+from nodes.common.local_time import set_zone
+from nodes.core.closed_loop.short_references import short_reference
+from nodes.core.history.step_back import take_settings_back
+from nodes.core.models import BY_OPERATOR, Consent, Kind, Transaction
+from nodes.core.users.registry import Bank, RegistryChange
+from nodes.gateway.services.bank_desk.service import MemberBankService
+from nodes.gateway.services.settlement.service import SettlementService
+from nodes.rpc.calls import find_method
+from nodes.rpc.context import Caller, set_caller
+from nodes.rpc.errors import InvalidArgument, NotFound
+from orchestrator.cli.bank.group import bank as bank_group
+from tests.support.fake_admin import FakeAdmin
+from tests.support.gateway.engine import OPERATOR
+from tests.support.gateway.funding import LedgerConnection
+from tests.support.registry import banks_request
+
+BANKS = {name: Bank(name) for name in ("HDFC", "ICICI", "SBI")}
+FORMULA = "=cmd|' /C calc'!A0 \u2066rent"
+
+
+class Scheme:
+    """alice and bob each have 1,000 at each of three banks."""
+
+    def __init__(self, gateway, monkeypatch):
+        self.gateway, self._monkeypatch = gateway, monkeypatch
+        parts = gateway.engine, gateway.audit
+        self._service = MemberBankService(*parts, gateway.access, gateway.submitter)
+        self._settlement = SettlementService(*parts, gateway.submitter)
+
+    async def submit(self, transaction):
+        await self.gateway.engine.pay(transaction, Consent("", b"", clock.now_us()))
+        return transaction
+
+    async def pay(self, payer, payee, amount_minor, memo="", kind=Kind.PAYMENT):
+        accounts = *payer.split("@"), *payee.split("@")
+        return await self.submit(Transaction(uuid4().bytes, *accounts, amount_minor, "INR", memo, kind))
+
+    async def reverse(self, payment):
+        accounts = payment.payee, payment.payee_bank, payment.payer, payment.payer_bank
+        terms = payment.amount_minor, "INR", "suspected of fraud", Kind.REFUND, payment.key, BY_OPERATOR
+        return await self.submit(Transaction(uuid4().bytes, *accounts, *terms, actor="eve"))
+
+    async def declare(self, name, **settings):
+        await self.gateway.call("ApplyBanks", banks_request(BANKS | {name: Bank(name, **settings)}))
+
+    async def close(self, number):
+        set_caller(OPERATOR)
+        await self._settlement.CloseWindow(settlement_pb2.CloseWindowRequest(number=number, actor="eve"), None)
+
+    async def settle(self, number):
+        set_caller(OPERATOR)
+        request = settlement_pb2.SettleWindowRequest(number=number, actor="eve", reference="wire")
+        assert not (await self._settlement.SettleWindow(request, None)).remaining
+
+    async def call(self, bank, request):
+        set_caller(Caller(Identity("payments.local", PeerKind.BANK, bank), "thumbprint", None))
+        return await getattr(self._service, find_method(type(request)).name)(request, None)
+
+    async def listed(self, bank, **filters):
+        page = await self.call(bank, pb.ListBankPaymentsRequest(**filters))
+        return [payment.transaction_id for payment in page.payments]
+
+    async def run(self, bank, *arguments, exit_code=0):
+        """Return the output of a subcommand of `cluster bank`."""
+        loop, client = asyncio.get_running_loop(), FakeAdmin()
+        client.call = lambda request, _=None: asyncio.run_coroutine_threadsafe(
+            self.call(bank, request), loop
+        ).result()
+        self._monkeypatch.setattr("orchestrator.cli.bank.payments.connect", lambda **_: nullcontext(client))
+        result = await asyncio.to_thread(CliRunner().invoke, bank_group, arguments, catch_exceptions=False)
+        assert result.exit_code == exit_code, result.output
+        return result.stdout
+
+    async def items(self, bank, *arguments):
+        return json.loads(await self.run(bank, "payments", *arguments, "-o", "json"))["items"]
+
+
+@pytest.fixture
+async def scheme(administered, tmp_path, monkeypatch):
+    await administered.start()
+    await administered.apply([], BANKS)
+    for name in ("alice", "bob"):
+        await administered.add(name, accounts=[{"bank": bank} for bank in BANKS])
+    for name in BANKS:
+        await LedgerConnection(name, tmp_path).connect(administered)
+    yield Scheme(administered, monkeypatch)
+    set_zone(None)
+
+
+def id_of(transaction):
+    return format_transaction_id(*transaction.key)
+
+
+def codes(status):
+    return [(warning.code, warning.subject) for warning in status.warnings]
+
+
+async def fill_window(scheme):
+    """HDFC owes ICICI 250, SBI owes HDFC 70, and ICICI owes SBI 33."""
+    await scheme.pay("alice@HDFC", "bob@ICICI", 300)
+    await scheme.pay("bob@ICICI", "alice@HDFC", 50)
+    await scheme.pay("bob@SBI", "bob@HDFC", 70)
+    await scheme.pay("alice@ICICI", "bob@SBI", 33)
+    await scheme.pay("alice@HDFC", "bob@HDFC", 9)
+    await scheme.pay("alice@HDFC", "bob@SBI", 5000)
+    await scheme.reverse(await scheme.pay("bob@HDFC", "alice@SBI", 20))
+
+
+async def test_the_status_shows_gross_debts_and_claims_until_they_are_settled(scheme):
+    await fill_window(scheme)
+    await scheme.close(1)
+    await scheme.pay("bob@SBI", "bob@HDFC", 4)
+    status = await scheme.call("HDFC", pb.GetBankStatusRequest())
+    position = status.position
+    assert (position.net_minor, position.debts_minor, position.claims_minor) == ("-176", "250", "70")
+    assert (position.open_window, position.open_window_minor, position.cap_minor) == (2, "4", "")
+    assert [(debt.window, debt.other_bank, debt.amount_minor) for debt in status.debts] == [(1, "ICICI", "250")]
+    assert [(debt.window, debt.other_bank, debt.amount_minor) for debt in status.claims] == [(1, "SBI", "70")]
+    assert codes(status) == [("debt_open", "ICICI")]
+    await scheme.settle(1)
+    status = await scheme.call("HDFC", pb.GetBankStatusRequest())
+    assert (status.position.net_minor, [*status.debts, *status.claims], codes(status)) == ("4", [], [])
+
+
+async def test_a_claim_needs_attention_after_a_week(scheme, monkeypatch):
+    await scheme.pay("bob@SBI", "bob@HDFC", 70)
+    await scheme.close(1)
+    assert not codes(await scheme.call("HDFC", pb.GetBankStatusRequest()))
+    later_us = clock.now_us() + 7 * 86_400 * 10**6
+    monkeypatch.setattr("nodes.gateway.services.bank_desk.status.clock", FakeAdmin(now_us=lambda: later_us))
+    assert codes(await scheme.call("HDFC", pb.GetBankStatusRequest())) == [("claim_overdue", "SBI")]
+
+
+async def test_only_the_bank_itself_is_warned_when_80_percent_of_its_cap_is_used(scheme):
+    await scheme.declare("HDFC", net_debit_cap_minor=100)
+    await scheme.pay("alice@HDFC", "bob@ICICI", 79)
+    assert not codes(await scheme.call("HDFC", pb.GetBankStatusRequest()))
+    await scheme.pay("alice@HDFC", "bob@ICICI", 1)
+    status = await scheme.call("HDFC", pb.GetBankStatusRequest())
+    assert (status.position.cap_minor, status.position.cap_used_minor) == ("100", "80")
+    assert codes(status) == [("cap_nearly_reached", "")]
+    assert not codes(await scheme.call("ICICI", pb.GetBankStatusRequest()))
+
+
+@pytest.mark.parametrize(("bank", "net_minor", "count"), [("HDFC", -180, 6), ("ICICI", 217, 3), ("SBI", -37, 4)])
+async def test_the_items_add_up_to_the_report_in_json_and_in_csv(scheme, monkeypatch, bank, net_minor, count):
+    monkeypatch.setattr("nodes.gateway.services.bank_desk.payments._PAGE_MAX", 2)
+    await fill_window(scheme)
+    await scheme.close(1)
+    await scheme.pay("alice@HDFC", "bob@ICICI", 1)
+    report = json.loads(await scheme.run(bank, "report", "--items", "-o", "json"))
+    assert (report["window"], report["net_minor"], len(report["items"])) == (1, net_minor, count)
+    assert report["out_count"] + report["in_count"] + report["within_count"] == count
+    sums = Counter()
+    for item in report["items"]:
+        sums[item["other_bank"]] += item["net_minor"]
+    assert sums == Counter({totals["other_bank"]: totals["net_minor"] for totals in report["counterparties"]})
+    rows = list(csv.DictReader(io.StringIO((await scheme.run(bank, "report", "1", "-o", "csv")).lstrip("\ufeff"))))
+    assert sum(int(row["net"].replace(".", "")) for row in rows) == net_minor
+    assert [row["transaction_id"] for row in rows] == [item["transaction_id"] for item in report["items"]]
+    assert sum(item["net_minor"] for item in await scheme.items(bank, "--window", "1", "--all")) == net_minor
+
+
+async def test_the_items_of_an_open_window_end_where_its_report_ends(scheme):
+    first = await scheme.pay("alice@HDFC", "bob@ICICI", 1)
+    report = await scheme.call("HDFC", pb.GetBankReportRequest())
+    await scheme.pay("alice@HDFC", "bob@ICICI", 2)
+    assert await scheme.listed("HDFC", window=1, page_token=report.items_page_token) == [id_of(first)]
+    with pytest.raises(NotFound):
+        await scheme.call("HDFC", pb.GetBankReportRequest(window=2))
+
+
+async def test_a_report_whose_items_are_missing_fails(scheme, monkeypatch):
+    await scheme.pay("alice@HDFC", "bob@ICICI", 1)
+    monkeypatch.setattr("orchestrator.admin.bank.items.fetch_items", lambda *_: [])
+    await scheme.run("HDFC", "report", "--items", exit_code=8)
+
+
+async def test_a_settlement_shows_the_debtor_as_the_payer_in_the_window_in_which_it_was_confirmed(scheme):
+    await scheme.pay("alice@HDFC", "bob@ICICI", 7)
+    await scheme.close(1)
+    await scheme.settle(1)
+    newest = (await scheme.items("HDFC", "--all"))[:2]
+    fields = [(item["kind"], item["window"], item["direction"], item["net_minor"]) for item in newest]
+    assert fields == [("settlement", 2, "out", 0), ("payment", 1, "out", -7)]
+    assert json.loads(await scheme.run("ICICI", "report", "-o", "json"))["counterparties"][0]["is_settled"]
+
+
+async def test_both_banks_see_a_reversal_but_not_the_operators_reason(scheme):
+    await scheme.declare("HDFC", reads_memos=True)
+    payment = await scheme.pay("alice@HDFC", "bob@ICICI", 20)
+    await scheme.reverse(payment)
+    for bank, user, net_minor in (("HDFC", "alice", 20), ("ICICI", "bob", -20)):
+        item, _ = await scheme.items(bank, "--account", user)
+        assert (item["kind"], item["net_minor"], item["memo"]) == ("reversal", net_minor, "")
+        assert item["original_transaction_id"] == id_of(payment)
+
+
+async def test_each_filter_selects_its_payments(scheme):
+    first = await scheme.pay("alice@HDFC", "bob@ICICI", 1)
+    await scheme.close(1)
+    second = await scheme.pay("alice@SBI", "bob@HDFC", 2)
+    newest, _ = await scheme.items("HDFC")
+    for arguments, expected in {
+        ("--window", "1"): [first],
+        ("--account", "Alice"): [first],
+        ("--account", "bob@hdfc"): [second],
+        ("--reference", f"Ref {short_reference(id_of(first))}"): [first],
+        ("--id", id_of(second)): [second],
+        ("--id", newest["ledger_reference"].split()[0]): [second],
+        ("--since", newest["time"]): [second],
+        ("--until", newest["time"]): [first],
+        ("--until", newest["time"][:10]): [second, first],
+        ("--until", "1970-01-01 00:00Z"): [],
+        ("--limit", "1"): [second],
+    }.items():
+        found = [item["transaction_id"] for item in await scheme.items("HDFC", *arguments)]
+        assert found == list(map(id_of, expected)), arguments
+
+
+async def test_a_transaction_in_which_a_bank_took_no_part_is_like_one_that_does_not_exist(scheme):
+    await scheme.declare("HDFC", net_debit_cap_minor=0)
+    hidden = [
+        await scheme.pay("alice@ICICI", "bob@SBI", 33),
+        await scheme.pay("alice@SBI", "bob@SBI", 33),
+        await scheme.pay("alice@HDFC", "bob@SBI", 33),  # The gateway declines it without asking any bank.
+    ]
+    searches = [{}, {"account": "alice"}, {"account": "bob"}, {"window": 1}]
+    for transaction in hidden:
+        searches += [
+            {"transaction_id": id_of(transaction)},
+            {"short_reference": short_reference(id_of(transaction))},
+        ]
+    for search in searches:
+        request = pb.ListBankPaymentsRequest(include_all=True, page_size=1, **search)
+        assert await scheme.call("HDFC", request) == pb.ListBankPaymentsResponse(), search
+    assert await scheme.listed("SBI", include_all=True) == [id_of(hidden[1]), id_of(hidden[0])]
+    await scheme.close(1)
+    for request in (pb.GetBankStatusRequest(), pb.GetBankReportRequest(window=1)):
+        assert "SBI" not in str(await scheme.call("HDFC", request))
+    with pytest.raises(InvalidArgument):
+        await scheme.listed("HDFC", account="bob@SBI")
+
+
+async def test_a_bank_does_not_learn_why_another_bank_declined(scheme):
+    await scheme.pay("alice@HDFC", "bob@SBI", 5000)
+    await scheme.pay("alice@SBI", "bob@SBI", 5000)
+    assert not await scheme.items("SBI")
+    declines = [
+        (item["outcome"], item["reason"], item["net_minor"]) for item in await scheme.items("SBI", "--all")
+    ]
+    assert declines == [("declined", "insufficient_funds", 0), ("declined", "", 0)]
+
+
+async def test_only_a_bank_with_the_setting_reads_memos_and_they_stay_text(scheme):
+    await scheme.pay("alice@HDFC", "bob@ICICI", 1, FORMULA)
+    assert [item["memo"] for item in await scheme.items("HDFC")] == [""]
+    await scheme.declare("HDFC", reads_memos=True)
+    assert [item["memo"] for item in await scheme.items("HDFC")] == [FORMULA]
+    assert [item["memo"] for item in await scheme.items("ICICI")] == [""]
+    assert "\\u2066rent" in await scheme.run("HDFC", "payments")
+    for dialect in ("standard", "de"):
+        assert f"'{FORMULA}" in await scheme.run("HDFC", "payments", "-o", "csv", "--dialect", dialect)
+    await scheme.declare("HDFC")
+    assert [item["memo"] for item in await scheme.items("HDFC")] == [""]
+
+
+@pytest.mark.parametrize(("then", "now"), [(False, True), (True, False), (True, True)])
+def test_going_back_never_grants_memos(then, now):
+    settings = RegistryChange(1, "eve", "", 1)
+    old, new = (replace(settings, banks=(Bank("HDFC", reads_memos=value),)) for value in (then, now))
+    assert take_settings_back(old, new).banks[0].reads_memos == (then and now)
