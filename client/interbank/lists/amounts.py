@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 
 from interbank.lists.rows import TypedCell
-from interbank.money import EXPONENTS, parse_amount
+from interbank.money import EXPONENTS, own_units, parse_amount
 from interbank.sanitize import quote
 from interbank.typed_amounts import AmountError, read_amount
 
@@ -30,6 +30,11 @@ class Amounts:
         if isinstance(cell, TypedCell):
             if cell.number is None:
                 raise ValueError(f"{quote(cell)} is {cell.kind}, and not an amount: enter it as a number")
+            if cell.unit and cell.unit.lower() not in own_units(currency):
+                raise ValueError(
+                    f"{quote(cell)} is shown in the currency {quote(cell.unit)}: enter the amount in {currency},"
+                    " and change the cell's format"
+                )
             return read_amount(cell, currency) if cell.number < 0 else parse_amount(cell.number, currency)
         text, decimal_mark = cell, "."
         if len(cell) <= _TEXT_MAX and (parts := _LAST_MARK.fullmatch(cell)):

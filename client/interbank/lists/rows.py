@@ -54,11 +54,13 @@ class TypedCell(str):
     """What the cell is, such as "a date"."""
     number: Decimal | None
     """Its value, if that can be an amount."""
+    unit: str
+    """The code or the symbol of the currency in which it is shown, if any."""
 
-    def __new__(cls, text: str, kind: str, number: Decimal | None = None) -> "TypedCell":
+    def __new__(cls, text: str, kind: str, number: Decimal | None = None, unit: str = "") -> "TypedCell":
         """Return a cell that otherwise acts as ``text``."""
         cell = super().__new__(cls, text)
-        cell.kind, cell.number = kind, number
+        cell.kind, cell.number, cell.unit = kind, number, unit
         return cell
 
 

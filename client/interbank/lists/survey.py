@@ -8,11 +8,21 @@ import re
 from collections.abc import Mapping
 
 from interbank.lists.rows import HEAD_ROWS_MAX, ListError, name_cell, too_many_rows
+from interbank.money import EXPONENTS, own_units
 
 PERCENT, DATE, OTHER = "%", "date", "other"
 """The kinds of number formats, apart from those such as ``00000``, which pad a number with zeros."""
 _BUILT_IN_FORMATS = {0: "", 1: "", 9: PERCENT, 10: PERCENT, 49: ""}
 _BUILT_IN_FORMATS |= dict.fromkeys([*range(27, 37), *range(50, 59), *range(71, 82)], DATE)  # of Asian languages
+_UNITS = {unit for currency in EXPONENTS for unit in own_units(currency)}
+_UNSHOWN = re.compile(r'[_*].|\[\$(?P<unit>[^]-]*)[^]]*]|\[[^]]*]|["\\]')
+"""The padding, the colours, the language and the quoting in a format's code."""
+
+
+class Unit(str):
+    """The kind of a format that shows a currency. Its text is that currency's code or symbol."""
+
+    __slots__ = ()
 
 
 class Survey:
@@ -40,8 +50,15 @@ class Survey:
         self._cells_left -= self._height * self._width
         self._filled_rows = self._last_filled_row = self._height = self._width = 0
 
-    def add_cell(self, row: int, column: int, number_format: str = "", *, is_filled: bool = True) -> None:
-        """Note a cell that has a value, which may be a formula's empty text. Numbers are counted from 1."""
+    def add_cell(
+        self, row: int, column: int, number_format: str = "", *, is_filled: bool = True, is_hidden: bool = False
+    ) -> None:
+        """Note a cell that has a value, which may be a formula's empty text. Numbers are counted from 1.
+
+        ``is_hidden`` describes its row. Whoever has filtered a list may or may not want such a row to count.
+        """
+        if is_filled and is_hidden:
+            raise ListError(row, f"row {row} is hidden or filtered out: show it if it should count, or delete it")
         if row > self._height or column > self._width:
             self._height, self._width = max(row, self._height), max(column, self._width)
             if self._height * self._width > self._cells_left:
@@ -67,7 +84,16 @@ def classify_format(format_id: int, codes: Mapping[int, str]) -> str:
         return ""
     if re.fullmatch("0{2,40}", code):
         return code
-    return PERCENT if "%" in code else OTHER
+    return PERCENT if "%" in code else classify_shown(_UNSHOWN.sub(r"\g<unit>", code))
+
+
+def classify_shown(text: str) -> str:
+    """Return the `Unit` in the text that shows a number, or else `OTHER`."""
+    for word in re.findall(r"[^\s\d.,#?()+;@-]+", text):
+        for unit in word, word[-1]:  # A symbol can follow its country, as in CA$.
+            if unit.lower() in _UNITS and (unit == word or not unit.isalpha()):
+                return Unit(unit)
+    return OTHER
 
 
 def missing_value(row: int, column: int) -> ListError:

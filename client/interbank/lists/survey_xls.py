@@ -1,12 +1,14 @@
 """Surveys an .xls file, which is a stream of records ([MS-XLS]) in a compound file ([MS-CFB])."""
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from struct import unpack, unpack_from
 
-from interbank.lists.survey import Survey, classify_format, password_needed, unknown_format
+from interbank.lists.survey import Survey, classify_format, missing_value, password_needed, unknown_format
 
 _BEGIN, _PASSWORD, _FORMAT, _STYLE, _DIMENSIONS, _SEVERAL_NUMBERS = 0x809, 0x2F, 0x41E, 0xE0, 0x200, 0xBD
 _FORMULA, _NUMBERS, _OTHER_VALUES = 0x6, (0x203, 0x27E), (0xFD, 0x204, 0xD6, 0x205)
+_LAST_CALCULATION, _ROW, _IS_HIDDEN = 0x1C1, 0x208, 0x20
 _SHEET_CELLS_MAX = 65_536 * 257
 _LAST_SECTOR = 0xFFFFFFFA
 _SMALL_STREAM_BYTES, _SMALL_SECTOR_BYTES, _ENTRY_BYTES = 4096, 64, 128
@@ -15,29 +17,57 @@ _SMALL_STREAM_BYTES, _SMALL_SECTOR_BYTES, _ENTRY_BYTES = 4096, 64, 128
 def survey_xls(content: bytes, survey: Survey) -> None:
     """Pass the cells of all sheets to ``survey``."""
     survey.check_size(len(content))
-    codes, formats = dict[int, str](), list[str]()
+    book = _Book(survey)
     for kind, data in _records(_workbook_stream(content)):
+        if kind in (_FORMULA, _SEVERAL_NUMBERS, *_NUMBERS, *_OTHER_VALUES):
+            book.read_cells(kind, data)
+        else:
+            book.read_setting(kind, data)
+
+
+class _Book:
+    """Reads the records in their order, in which formats and rows precede their cells."""
+
+    def __init__(self, survey: Survey) -> None:
+        self._survey = survey
+        self._codes: dict[int, str] = {}
+        self._formats: list[str] = []
+        self._hidden_rows: set[int] = set()
+        self._is_calculated = False
+        """Programs that cannot calculate store 0 or an empty text as every formula's value."""
+
+    def read_cells(self, kind: int, data: bytes) -> None:
+        row, column, style = unpack_from("<3H", data)
+        add_cell = partial(self._survey.add_cell, row + 1, is_hidden=row in self._hidden_rows)
         if kind in _OTHER_VALUES:
-            row, column = unpack_from("<2H", data)
-            survey.add_cell(row + 1, column + 1)
-        elif kind in _NUMBERS or kind == _FORMULA:
-            row, column, style = unpack_from("<3H", data)
-            is_empty_text = kind == _FORMULA and data[6] == 3 and data[12:14] == b"\xff\xff"
-            survey.add_cell(row + 1, column + 1, formats[style], is_filled=not is_empty_text)
+            add_cell(column + 1)
         elif kind == _SEVERAL_NUMBERS:
-            row, first_column = unpack_from("<2H", data)
-            for column, offset in enumerate(range(4, len(data) - 2, 6), first_column):
-                survey.add_cell(row + 1, column + 1, formats[unpack_from("<H", data, offset)[0]])
-        elif kind == _FORMAT:
-            codes[unpack_from("<H", data)[0]] = data[5:].decode("utf-16-le" if data[4] & 1 else "latin-1")
+            for number, offset in enumerate(range(4, len(data) - 2, 6), column + 1):
+                add_cell(number, self._formats[unpack_from("<H", data, offset)[0]])
+        elif kind == _FORMULA:
+            is_empty_text = data[6] == 3 and data[12:14] == b"\xff\xff"
+            if not self._is_calculated and (is_empty_text or not any(data[6:14])):
+                raise missing_value(row + 1, column + 1)
+            add_cell(column + 1, self._formats[style], is_filled=not is_empty_text)
+        else:
+            add_cell(column + 1, self._formats[style])
+
+    def read_setting(self, kind: int, data: bytes) -> None:
+        if kind == _FORMAT:
+            self._codes[unpack_from("<H", data)[0]] = data[5:].decode("utf-16-le" if data[4] & 1 else "latin-1")
         elif kind == _STYLE:
-            formats.append(classify_format(unpack_from("<H", data, 2)[0], codes))
+            self._formats.append(classify_format(unpack_from("<H", data, 2)[0], self._codes))
+        elif kind == _ROW and data[12] & _IS_HIDDEN:
+            self._hidden_rows.add(unpack_from("<H", data)[0])
+        elif kind == _LAST_CALCULATION:
+            self._is_calculated = any(data[4:])
         elif kind == _DIMENSIONS and len(data) == 14:  # The library reserves memory for what this record claims.
             _, height, _, width = unpack_from("<2I2H", data)
             if height * width > _SHEET_CELLS_MAX:
                 raise unknown_format()
         elif kind == _BEGIN:
-            survey.start_sheet()
+            self._survey.start_sheet()
+            self._hidden_rows.clear()
         elif kind == _PASSWORD:
             raise password_needed()
 

@@ -8,10 +8,10 @@ from xml.parsers import expat
 from zipfile import ZipFile, ZipInfo
 
 from interbank.lists.survey import (
-    OTHER,
     PERCENT,
     Survey,
     classify_format,
+    classify_shown,
     missing_value,
     password_needed,
     unknown_format,
@@ -111,7 +111,7 @@ class _XlsxSheet:
         self._row = self._column = 0
         self._cell: _Attributes = {}
         self._tag = self._value = ""
-        self._has_formula = self._has_value = False
+        self._has_formula = self._has_value = self._is_hidden = False
 
     def start(self, tag: str, attributes: _Attributes) -> None:
         self._tag = tag = _without_prefix(tag)
@@ -126,6 +126,7 @@ class _XlsxSheet:
             self._has_value = True
         elif tag == "row":
             self._row, self._column = int(attributes.get("r", self._row + 1)), 0
+            self._is_hidden = attributes.get("hidden") in ("1", "true")
         elif tag == "f":
             self._has_formula = True
 
@@ -144,7 +145,9 @@ class _XlsxSheet:
                 raise missing_value(self._row, self._column)
         if self._has_value:
             number_format = self._formats.get(self._cell.get("s", "0"), "") if kind == "n" else ""
-            self._survey.add_cell(self._row, self._column, number_format, is_filled=bool(value))
+            self._survey.add_cell(
+                self._row, self._column, number_format, is_filled=bool(value), is_hidden=self._is_hidden
+            )
             if kind == "s" and value:
                 self._book.text_uses[int(value)] += 1
 
@@ -170,7 +173,7 @@ class _OdsSheets:
         self._cell: _Attributes = {}
         self._filled: list[tuple[range, str, bool]] = []
         self._shown, self._has_paragraph, self._is_in_comment = "", False, False
-        self._text_length = 0
+        self._text_length, self._is_hidden = 0, False
 
     def start(self, tag: str, attributes: _Attributes) -> None:
         if tag in self._CELLS:
@@ -181,6 +184,7 @@ class _OdsSheets:
         elif tag == "table:table-row":
             self._rows = _following(self._rows, attributes.get("table:number-rows-repeated", "1"))
             self._columns = range(1, 1)
+            self._is_hidden = attributes.get("table:visibility", "visible") != "visible"
         elif tag == "text:s":
             self._count_text(int(attributes.get("text:c", 1)))
         elif tag == "office:annotation":
@@ -203,7 +207,9 @@ class _OdsSheets:
             for row in self._rows:
                 for columns, number_format, is_filled in self._filled:
                     for column in columns:
-                        self._survey.add_cell(row, column, number_format, is_filled=is_filled)
+                        self._survey.add_cell(
+                            row, column, number_format, is_filled=is_filled, is_hidden=self._is_hidden
+                        )
             self._filled.clear()
 
     def _end_cell(self) -> None:
@@ -217,7 +223,7 @@ class _OdsSheets:
         if kind == "percentage":
             number_format = PERCENT
         elif value and shown not in ("", value):
-            number_format = "0" * len(shown) if shown.lstrip("0") == value else OTHER
+            number_format = "0" * len(shown) if shown.lstrip("0") == value else classify_shown(shown)
         self._survey.add_cell(self._rows[-1], self._columns[-1], is_filled=False)  # the far corner of a repetition
         self._count_text(len(shown) + len(cell.get("office:string-value", "")))
         self._filled.append((self._columns, number_format, bool(shown or value)))

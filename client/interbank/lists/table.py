@@ -22,7 +22,7 @@ from interbank.sanitize import quote
 
 _WORKBOOK_SIGNATURES = b"PK\x03\x04", b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1"
 _UNKNOWN_COLUMNS_MAX = 20
-_ROUNDED_NUMBER = re.compile(r"[0-9]([.,][0-9]+)?E\+[0-9]+")
+_ROUNDED_NUMBER = re.compile(r"[0-9]([.,][0-9]+)?[Ee]\+[0-9]+")
 """How Excel saves a number of twelve or more digits."""
 _SPLIT_THOUSANDS = re.compile(r"[^\d,]*\d{1,3}(,\d{2,3})*,\d{3}(\.\d+)?( ?[A-Z]{3}| ?[^\w\s,])?(?=,|$)")
 _SPLIT_DECIMALS = re.compile(r"[^\d,]*\d+,\d{1,3}(\.\d+)?( ?[A-Z]{3}| ?[^\w\s,])?(?=,|$)")

@@ -11,7 +11,7 @@ from zipfile import BadZipFile
 from python_calamine import CalamineError, CalamineSheet, CalamineWorkbook, CellError, SheetTypeEnum
 
 from interbank.lists.rows import ListError, Row, TypedCell, name_cell
-from interbank.lists.survey import DATE, OTHER, PERCENT, Survey, unknown_format
+from interbank.lists.survey import DATE, OTHER, PERCENT, Survey, Unit, unknown_format
 from interbank.lists.survey_xls import survey_xls
 from interbank.lists.survey_xml import survey_archive
 from interbank.sanitize import quote
@@ -80,6 +80,7 @@ def _to_text(value: object, line: int, column: int, survey: Survey) -> str:
 def _number_to_text(value: float, number_format: str) -> str:
     # In a large number, the digits beyond the fifteenth could be those of an amount.
     number = Decimal(f"{value:.{_DIGITS}g}" if abs(value) < 1e10 else repr(value))
+    unit = number_format if isinstance(number_format, Unit) else ""
     if number_format == PERCENT:
         return TypedCell(f"{value:.2%}", "a percentage")
     if number_format == DATE:
@@ -87,7 +88,7 @@ def _number_to_text(value: float, number_format: str) -> str:
     if not abs(value) < 10**_DIGITS:
         return TypedCell(str(number), f"a number that the spreadsheet has rounded to {_DIGITS} digits")
     if number != int(number):
-        return TypedCell(f"{number:f}", "a number with decimals", number)
-    if number_format == OTHER:
-        return TypedCell(str(int(number)), "a number that is shown in a special format", number)
+        return TypedCell(f"{number:f}", "a number with decimals", number, unit)
+    if number_format == OTHER or unit:
+        return TypedCell(str(int(number)), "a number that is shown in a special format", number, unit)
     return str(int(number)).zfill(len(number_format))

@@ -2,6 +2,7 @@
 
 import io
 import random
+import re
 import subprocess
 import sys
 from contextlib import suppress
@@ -18,7 +19,8 @@ from tests.support.workbooks import xlsx
 
 LAYOUT = Layout(("account", "amount"), ("reason", "id"), 100, "amount")
 HEADER = ["account", "amount"]
-each_format = pytest.mark.parametrize("suffix", ["xlsx", "xls", "ods"])
+SUFFIXES = "xlsx", "xls", "ods"
+each_format = pytest.mark.parametrize("suffix", SUFFIXES)
 
 
 def saved(name):
@@ -71,6 +73,47 @@ def several_sheets():
     return content.getvalue()
 
 
+def formatted(number_format):
+    book, content = openpyxl.load_workbook(io.BytesIO(xlsx(HEADER, ["a", 12.5]))), io.BytesIO()
+    book.active["B2"].number_format = number_format
+    book.save(content)
+    return content.getvalue()
+
+
+@pytest.mark.parametrize(
+    "number_format",
+    [
+        '#,##0.00 "€"',
+        "[$€-407] 0.00;[Red]-0.00",
+        "0.00 [$EUR]",
+        "[$-409]0.00",
+        "_-* #,##0.00\\ _$_-",
+        '0.00 "net"',
+    ],
+)
+def test_an_amount_may_be_shown_in_its_own_currency(number_format):
+    assert read(formatted(number_format)) == [(2, "a", 1250)]
+
+
+@pytest.mark.parametrize("number_format", ['"$"0.00', "[$$-409]0.00", "0.00 [$Kč-405]", "0\\ \\C\\H\\F", '"CA$"0'])
+def test_an_amount_that_is_shown_in_another_currency_is_refused(number_format):
+    with pytest.raises(ValueError, match="currency"):
+        read(formatted(number_format))
+
+
+@each_format
+def test_the_currency_of_a_cell_is_known_in_each_format(suffix):
+    assert read(saved(f"francs.{suffix}"), "CHF") == [(2, "a", 1250), (3, "b", 700)]
+    with pytest.raises(ValueError, match="currency"):
+        read(saved(f"francs.{suffix}"), "EUR")
+
+
+def uncalculated_xls(result):
+    """Return a file as a program writes it: with a placeholder in a formula, and no record of a calculation."""
+    content = saved("error.xls").replace(b"\xc1\x01\x08\x00\xc1\x01", b"\xff\x7f\x08\x00\xc1\x01")
+    return re.sub(rb"\x02\x00.\x00\x00\x00\xff\xff", result, content, flags=re.DOTALL)
+
+
 def encrypted_xlsx():
     """Such a file has the container of an .xls file, with another name for its stream."""
     old, new = (name.ljust(20, "\0").encode("utf-16-le") for name in ("Workbook", "EncryptedPackage"))
@@ -82,6 +125,9 @@ REFUSALS = {
     "several sheets": (several_sheets, "February"),
     "no value": (lambda: FORMULA, "B2 has a formula"),
     "placeholder": (lambda: edited(FORMULA, SHEET, b"<v></v>", b"<v>0</v>"), "B2 has a formula"),
+    "empty placeholder in xls": (lambda: uncalculated_xls(b"\3\0\0\0\0\0\xff\xff"), "C2 has a formula"),
+    "zero placeholder in xls": (lambda: uncalculated_xls(bytes(8)), "C2 has a formula"),
+    **{f"hidden row in {it}": (lambda it=it: saved(f"hidden.{it}"), "row 3 is hidden") for it in SUFFIXES},
     "error in xlsx": (lambda: xlsx(HEADER, ["a", "#N/A"]), "B2 has the error"),
     "far in xlsx": (lambda: xlsx(HEADER, XFD1048576=1), "XFD1048576"),
     **{f"error in {it}": (lambda it=it: saved(f"error.{it}"), "C2 has the error") for it in ("xls", "ods")},

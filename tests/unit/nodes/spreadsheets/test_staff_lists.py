@@ -37,7 +37,9 @@ def test_a_member_needs_a_bank_only_in_a_cluster_with_several():
             members(content, ["CAMPUS", "TOWN"])
 
 
-@pytest.mark.parametrize(("row", "cause"), [("bob;;4,00123E+11", "rounded"), ("Total;5;", "total")])
+@pytest.mark.parametrize(
+    ("row", "cause"), [("bob;;4,00123E+11", "rounded"), ("bob;;4.00123e+11", "rounded"), ("Total;5;", "total")]
+)
 def test_a_rounded_number_and_a_total_are_no_members(row, cause):
     assert cause in members(f"name;opening_balance;member_number\nanna;5;1\n{row}".encode()).errors[3]
 
