@@ -4,10 +4,12 @@ Each statement, balance, entry and transfer becomes a `Record` of its texts. lxm
 byte order mark or the XML declaration decides the encoding.
 """
 
+import codecs
 import re
 import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
 from typing import Any, NoReturn, cast
 
 from lxml import etree
@@ -24,6 +26,8 @@ _FORMAT = re.compile(r"([a-z]{4}\.[0-9]{3})\.[0-9]{3}\.[0-9]{2}")
 _LEADING_SPACE = re.compile(rb"\A(\xef\xbb\xbf)?\s+")
 _WIDE_DECLARATION = re.compile(rb"<\?xml[^>]*encoding\s*=\s*.(UTF-?(16|32)|UCS)", re.IGNORECASE)
 """Matches only if the declaration itself has one byte for each character, and thus contradicts itself."""
+_OTHER_DECLARATION = re.compile(rb"\s*<\?xml[^>]*encoding\s*=\s*[\"'](?!UTF)", re.IGNORECASE)
+_NOT_ASCII = re.compile(rb"[\x80-\xff]")
 _RECORD_PATHS = {
     "Document": ("Stmt", "Rpt"),
     "Stmt": ("Bal", "Ntry"),
@@ -126,6 +130,9 @@ def read_records(chunks: Iterable[bytes]) -> Iterator[Record]:
     target, rest = _Target(), iter(chunks)
     parser = etree.XMLParser(target=cast(Any, target), resolve_entities=False)
     given = next(rest, b"")
+    if _OTHER_DECLARATION.match(given):
+        rest = _refuse_utf8(chain([given], rest))
+        next(rest)
     head = _LEADING_SPACE.sub(rb"\1", given)  # Some banks put a line break before the declaration.
     try:
         parser.feed(head)
@@ -140,6 +147,27 @@ def read_records(chunks: Iterable[bytes]) -> Iterator[Record]:
     if errors := [*parser.feed_error_log.filter_from_errors()]:  # An unbound prefix does not stop the parser.
         raise ValueError(f"the file is not well-formed XML at line {errors[0].line}; {ADVICE}")
     yield from target.finished
+
+
+def _refuse_utf8(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Yield the chunks of a file that declares an encoding such as Latin-1, and raise `ValueError` if it is UTF-8.
+
+    Every byte is valid in such an encoding, so the parser would garble the names without an error.
+    """
+    decoder, line, is_ascii = codecs.getincrementaldecoder("utf-8")(), 1, True
+    for chunk in chunks:
+        yield chunk
+        try:
+            decoder.decode(chunk)
+        except UnicodeDecodeError:
+            yield from chunks
+            return
+        if is_ascii:
+            found = _NOT_ASCII.search(chunk)
+            line += chunk.count(b"\n", 0, found.start() if found else None)
+            is_ascii = not found
+    if not is_ascii:
+        raise ValueError(f"line {line} is in UTF-8, but the file declares another encoding; {ADVICE}")
 
 
 def _check_format(root_tag: str) -> str:

@@ -237,6 +237,13 @@ REFUSED = {
     "DOCTYPE in UTF-7": (b'<?xml version="1.0" encoding="UTF-7"?>+ADw-!DOCTYPE a+AD4-<a/>', "DOCTYPE|unknown enc"),
     "Latin-1 declared as UTF-8": (declaring("UTF-8", "latin-1", "\n\n", entry(detail("ü"))), "line 3 .* encoding"),
     "undeclared Latin-1": (b"\n" + file_of(entry(detail("ü"))).decode().encode("latin-1"), "line 2 .* encoding"),
+    **{
+        f"UTF-8 declared as {name}": (
+            b"\n" + declaring(name, "utf-8", " " * 70_000, "\n", entry(detail("ü"))),
+            "line 3 .* encoding",
+        )
+        for name in ("ISO-8859-1", "windows-1252")
+    },
     "UTF-8 declared as UTF-16": (declaring("utf-16", "utf-8", entry()), "line 1 .* encoding"),
     "unknown encoding": (declaring("Klingon", "utf-8", entry()), "unknown encoding"),
     "no direction": (file_of(entry(), entry(direction="")), "entry 2 of statement 1, the direction"),
