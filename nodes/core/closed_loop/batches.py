@@ -450,3 +450,14 @@ def normalize_row_id(text: str) -> str:
     if not row_id.isprintable():
         raise ValueError(f"the id {quote(text)} contains an invisible character: remove that character")
     return (row_id.lstrip("0") or "0") if row_id.isdigit() else row_id
+
+
+def respell_row_id(row_id: str) -> str:
+    """Return the other spelling of a normalized row ID that is a whole number, or else an empty string.
+
+    Programs export the number 42 as ``42.0``, which a spreadsheet turns into ``42`` again. Both are the same row,
+    but they have different payment IDs, so the records must be searched for both.
+    """
+    if number := re.fullmatch(r"([0-9]+)[.,]0+", row_id):
+        return normalize_row_id(number[1])
+    return f"{row_id}.0" if row_id.isdigit() else ""

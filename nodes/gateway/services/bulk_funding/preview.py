@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from functools import partial
 
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE
-from nodes.core.closed_loop.batches import Batch, Funds, account_of, find_lost_row_id, shorten
+from nodes.core.closed_loop.batches import Batch, Funds, account_of, find_lost_row_id, respell_row_id, shorten
 from nodes.core.models import Decision, Kind
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.batch import ReadState
@@ -29,12 +29,25 @@ async def match_batch(engine: PaymentEngine, batch: Batch) -> dict[str, Series]:
         }
         row_ids = (progress.row.row_id for account in page for progress in batch.by_account[account])
         by_row_id = {row_id: Series.of_row_id(row_id) for row_id in row_ids if row_id}
-        await read_series(engine, [*page.values(), *by_row_id.values()])
-        outcomes = {row_id: outcome for row_id, series in by_row_id.items() if (outcome := series.outcome())}
+        spellings = {row_id: respell_row_id(row_id) for row_id in by_row_id}
+        respelled = {it: Series.of_row_id(it) for it in spellings.values() if it and it not in batch.row_ids}
+        await read_series(engine, [*page.values(), *by_row_id.values(), *respelled.values()])
+        outcomes = {}
+        for row_id, series in by_row_id.items():
+            if outcome := _find_outcome(series, respelled.get(spellings[row_id])):
+                outcomes[row_id] = outcome
         for account, series in page.items():
             batch.match(account, series.attempts(), outcomes)
         by_account |= page
     return by_account
+
+
+def _find_outcome(own: Series, respelled: Series | None) -> Decision | None:
+    """Return a row ID's outcome, unless only its other spelling is committed."""
+    outcome, other = own.outcome(), respelled.outcome() if respelled else None
+    if other and other.is_committed and not (outcome and outcome.is_committed):
+        return other
+    return outcome
 
 
 def refuse_contradictions(batch: Batch) -> None:

@@ -3,6 +3,7 @@
 The user's recent payments come from the search index, so nothing is written, and older history costs nothing.
 """
 
+import re
 import time
 from functools import partial
 from itertools import chain
@@ -24,6 +25,7 @@ from nodes.storage.search.reader import Found, search
 
 HEAD_START_S = 10
 """How long a file has for its first payments, before another file with some of its rows is checked."""
+_WHOLE_NUMBER = re.compile(r"([0-9]+)([.,]0+)?")
 _STEP_ROWS = 500
 _POSITION_BYTES = 4
 """The length of the position with which a `file_payment_id` ends."""
@@ -109,8 +111,9 @@ async def find_repeats(
             if payment.payer != user or payment.payment_id.startswith(own_prefix):
                 continue
             payee = f"{payment.payee}@{payment.payee_bank}"
-            if (digest := hash_payment(payee, payment.amount_minor, payment.end_to_end_id)) in hashes:
-                paid.setdefault(digest, decision)
+            for spelling in {payment.end_to_end_id, _as_spreadsheet_saves(payment.end_to_end_id)}:
+                if (digest := hash_payment(payee, payment.amount_minor, spelling)) in hashes:
+                    paid.setdefault(digest, decision)
         resume_at = rest.start if rest else 0
         if not resume_at or time.monotonic() >= stop_s:
             break
@@ -128,8 +131,16 @@ def row_key(user: str, name: str, position: int) -> IdempotencyKey:
     return parse_payment_id(file_payment_id(user, name, position)), user
 
 
+def _as_spreadsheet_saves(end_to_end_id: str) -> str:
+    """Return an ID as it is after a spreadsheet has opened its CSV file, which turns 007 and 7.0 into 7."""
+    number = _WHOLE_NUMBER.fullmatch(end_to_end_id)
+    return str(int(number[1])) if number else end_to_end_id
+
+
 def _recent_payments(user: str, request: pb.RegisterFileRequest, since_us: int) -> terms.Query:
-    by_ids = tuple(chain.from_iterable(terms.by_end_to_end_id(text, user) for text in request.end_to_end_ids))
+    # The index would not find the other spellings of a number.
+    ids = () if any(text.isdigit() for text in request.end_to_end_ids) else request.end_to_end_ids
+    by_ids = tuple(chain.from_iterable(terms.by_end_to_end_id(text, user) for text in ids))
     query = terms.user_query(
         user, by_ids or terms.by_payers([user]), lambda it: it.is_committed and it.kind is Kind.PAYMENT
     )

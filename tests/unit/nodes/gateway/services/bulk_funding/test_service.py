@@ -88,3 +88,12 @@ async def test_an_invalid_batch_is_neither_proposed_nor_run(desk, hdfc, request_
         with pytest.raises(InvalidArgument):
             await desk.call(caller, "RunBatch", request_)
     assert hdfc.gains() == [0, 0]
+
+
+@pytest.mark.parametrize(("first", "second"), [("104821.0", "104821"), ("104821", "104821.0"), ("007", "7")])
+async def test_a_row_id_that_a_spreadsheet_has_read_as_a_number_is_not_paid_again(desk, hdfc, first, second):
+    await desk.call(OPERATOR, "RunBatch", run({"row_id": first}))
+    await desk.call(OPERATOR, "RunBatch", run({"row_id": second}, {"row_id": "9", "amount_minor": 20}, key="june"))
+    assert hdfc.gains() == [0, 21]
+    changed = run({"row_id": second, "amount_minor": 2}, key="july").batch
+    assert (await desk.call(OPERATOR, "PreviewBatch", batch=changed)).results[0].error
