@@ -2232,7 +2232,8 @@ def test_the_members_of_a_pasted_list_leave_except_those_who_cannot(cluster, vis
     form = dave.get("/users").follow("[href*=_leave]").form()
     assert form.submit(text=f"{newcomer}\n{newcomer}").status == 400
     quoted = HOSTILE.replace('"', '""')
-    preview = form.submit(text=f'{newcomer},{iban},Lena Leaver\nolga\n"{quoted}"')
+    assert form.submit(text=f'{newcomer}\n"{quoted}"').status == 400
+    preview = form.submit(text=f"{newcomer},{iban},Lena Leaver\nolga\nnobody")
     assert len(preview.texts("#blocked tbody tr")) == 2
     [row] = preview.texts("form tbody tr")
     assert all(text in row for text in (newcomer, iban, "₹100.00"))
