@@ -41,7 +41,6 @@ from orchestrator.admin.monitoring.drift import check_applied_settings, check_dr
 from orchestrator.admin.monitoring.logins import check_member_passkeys, list_redirect_uris, probe_provider
 from orchestrator.admin.monitoring.public_urls import check_public_urls
 from orchestrator.admin.monitoring.status import (
-    NEEDS_ATTENTION,
     UNFINISHED_UPGRADE,
     describe_nodes,
     exit_code,
@@ -63,6 +62,7 @@ from orchestrator.config.safeguards import refuse_test_settings, require_choices
 from orchestrator.config.schema import OidcConfig
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_users
+from orchestrator.output.errors import NEEDS_ATTENTION
 from orchestrator.output.formats import format_size, pluralize
 from orchestrator.pki.certificates import RENEWAL_WINDOW, list_certificates
 from orchestrator.pki.hmac_keys import explain_lost_key, read_hmac_key

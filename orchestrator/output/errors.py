@@ -23,6 +23,8 @@ AUDIT_FAILED = 8
 """`cluster audit` found that records disagree or money is unaccounted for. Also a bit of `cluster status`."""
 INCOMPLETE = 9
 """`cluster conform`: no case has failed, but one was not run. `cluster audit`: a bank could not be read."""
+NEEDS_ATTENTION = 16
+"""`cluster status` or `cluster bank status` shows a warning."""
 STATUS_UNKNOWN = 64
 """`cluster status` could not determine the state of the nodes. This is not a sum of its bits."""
 INTERRUPTED = 130

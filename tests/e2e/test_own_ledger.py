@@ -15,7 +15,7 @@ import pytest
 from interbank import MandateTerms, PaymentOrder
 from interbank.connector import CLEARING, SETTLEMENT, SUSPENSE
 from interbank.testing import write_ledger
-from tests.support.own_ledger import assert_reconciles, example_balances, execute
+from tests.support.own_ledger import assert_reconciles, example_balances, execute, wait_for_outbox
 from tests.support.payment_files import csv_file
 from tests.support.replicated import ReplicatedCluster
 from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster, call, environment, require_postgres
@@ -150,6 +150,23 @@ def test_a_settlement_moves_clearing_to_the_settlement_account(cluster, banks):
     after = example_balances(cluster.folder)
     assert (after[CLEARING], after[SETTLEMENT]) == (0, before[SETTLEMENT] + before[CLEARING])
     assert_reconciles(cluster.folder)
+
+
+def test_each_item_of_the_bank_joins_its_bookings_in_the_ledger(cluster):
+    payment = committed(cluster.alice.pay("alice@HDFC", "bob@ICICI", "3", "INR"))
+    committed(cluster.bob.refund(payment.transaction_id))
+    wait_for_outbox(cluster.folder)
+    items = cluster.report("bank", "payments", "--bank", "HDFC")["items"]
+    assert payment.transaction_id in [item["transaction_id"] for item in items]
+    cleared_minor = Counter()
+    for debit, credit, amount_minor, reference in execute(
+        cluster.folder, "SELECT debit, credit, amount_minor, reference FROM transfers WHERE refusal IS NULL"
+    ):
+        sign = (debit == CLEARING) - (credit == CLEARING)
+        cleared_minor[" ".join(reference.split()[:2])] += sign * amount_minor
+    for item in items:
+        assert item["ledger_reference"] in cleared_minor
+        assert cleared_minor[item["ledger_reference"]] == item["net_minor"]
 
 
 def test_a_follower_sends_the_transfers_that_a_killed_leader_has_left(replicated):

@@ -10,8 +10,8 @@ import httpx
 import pytest
 
 from nodes.telemetry.warning_codes import WarningCode
-from orchestrator.admin.monitoring.status import NEEDS_ATTENTION
 from orchestrator.config.cluster_yaml import load_config
+from orchestrator.output.errors import NEEDS_ATTENTION
 from orchestrator.pki import certificates
 from orchestrator.pki.authority import load_authority
 from tests.support.running_cluster import DEADLINE_S, RunningCluster

@@ -13,9 +13,9 @@ import yaml
 
 import interbank
 from nodes.storage import database_at
-from orchestrator.admin.monitoring.status import NEEDS_ATTENTION
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.ports import reserve_port
+from orchestrator.output.errors import NEEDS_ATTENTION
 from tests.support.http_api import ENDPOINTS, Customer, await_payments, verified
 from tests.support.http_api import receiver as receiver
 from tests.support.replicated import ReplicatedCluster

@@ -22,9 +22,13 @@ _RETRY_FOR_S = 15.0
 class BankClient(NodeConnection):
     """A bank's blocking connection to the gateway. Every method retries, and can raise `interbank.ClientError`."""
 
+    def __init__(self, address: str, tls: Tls, retry_for_s: float = _RETRY_FOR_S) -> None:
+        super().__init__(address, tls)
+        self._retry_for_s = retry_for_s
+
     def _call(self, get_method: Callable[[], Callable[..., Response]], request: Any, **options: Any) -> Response:
         attempt = partial(super()._call, get_method, request, **options)
-        return Retrying(**retry.policy(_RETRY_FOR_S))(attempt)
+        return Retrying(**retry.policy(self._retry_for_s))(attempt)
 
 
 def load_bank_tls(folder: ClusterFolder, bank: str | None) -> Tls:

@@ -14,9 +14,13 @@ from interbank.v1.operator_pb2 import BankPosition, GetOwnStatusRequest, GetStat
 from nodes.common.local_time import format_local
 from nodes.health.status import IN_DOUBT_LIMIT_S
 from nodes.telemetry.warning_codes import NodeWarning, WarningCode, read_warnings
-from orchestrator.admin.client import AdminClient
+from orchestrator.admin.bank.client import BankClient
+from orchestrator.admin.connection import NodeConnection
 from orchestrator.output.console import fit_terminal, render_table
 from orchestrator.output.formats import pluralize
+
+_TAKEOVER_S = 5.0
+"""How long to wait for a replica of the gateway to take over, which needs nobody's attention."""
 
 
 @dataclass
@@ -42,7 +46,7 @@ def fetch_status(gateway: str, node_addresses: Sequence[str], tls: Tls) -> BankS
     if node_addresses:
         _ask_node(status, node_addresses, tls)
     try:
-        with AdminClient(gateway, tls) as client:
+        with BankClient(gateway, tls, _TAKEOVER_S if "," in gateway else 0) as client:
             status.gateway = client.call(GetBankStatusRequest())
     except ClientError as error:
         status.warnings.append(NodeWarning(WarningCode.GATEWAY_UNAVAILABLE, f"the position is unknown: {error}"))
@@ -57,7 +61,7 @@ def _ask_node(status: BankStatus, addresses: Sequence[str], tls: Tls) -> None:
     problem = f"it does not respond at {', '.join(addresses)}"
     for address in addresses:
         try:
-            with AdminClient(address, tls, status.bank) as client:
+            with NodeConnection(address, tls, peer=tls.identity) as client:
                 status.node = client.call(GetOwnStatusRequest()).status
         except (Unavailable, OutcomeUnknown):
             continue

@@ -38,14 +38,13 @@ from nodes.health.status import (
 from nodes.telemetry.warning_codes import REAL_MONEY_WARNINGS, NodeWarning, WarningCode
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import render_table
-from orchestrator.output.errors import AUDIT_FAILED
+from orchestrator.output.errors import AUDIT_FAILED, NEEDS_ATTENTION
 from orchestrator.output.formats import pluralize
 from orchestrator.supervisor.unit import FINISH_UPGRADE, is_upgrade_unfinished, name_command
 
 GATEWAY_DOWN = 1
 BANK_DOWN = 2
 IN_DOUBT_TOO_LONG = 4
-NEEDS_ATTENTION = 16
 
 _BACKUP_WARNINGS = (
     WarningCode.BACKUPS_UNSCHEDULED,

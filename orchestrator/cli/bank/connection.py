@@ -60,11 +60,12 @@ def find_gateway(*, folder: Path, bank: str | None, gateway: str | None) -> tupl
     from interbank.deadlines import scale_deadlines
     from nodes.common.durations import parse_duration
     from orchestrator.admin.bank.client import load_bank_tls
-    from orchestrator.config.cluster_yaml import load_config
 
     paths = ClusterFolder(folder.absolute())
     tls = load_bank_tls(paths, bank)
     if paths.config.exists():
+        from orchestrator.config.cluster_yaml import load_config
+
         adopt_deadlines(paths)
         gateway = gateway or load_config(paths.config).addresses["gateway"]
     else:
@@ -83,10 +84,10 @@ def find_gateway(*, folder: Path, bank: str | None, gateway: str | None) -> tupl
 
 def find_node(folder: Path, bank: str) -> list[str]:
     """Return the addresses of the bank's processes, or none if the directory has only the bank's certificate."""
-    from orchestrator.config.cluster_yaml import load_config
-
     paths = ClusterFolder(folder.absolute())
     if paths.config.exists():
+        from orchestrator.config.cluster_yaml import load_config
+
         config = load_config(paths.config)
         return config.addresses[bank].split(",") if bank in config.banks else []
     host, _, port = read_start_options(paths.root).get("listen", "").rpartition(":")

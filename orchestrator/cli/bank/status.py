@@ -8,6 +8,7 @@ import click
 
 from orchestrator.cli.bank.connection import bank_options, find_gateway, find_node
 from orchestrator.cli.options import output_option
+from orchestrator.output.errors import NEEDS_ATTENTION
 
 
 @click.command("status")
@@ -29,7 +30,6 @@ def bank_status(*, folder: Path, bank: str | None, gateway: str | None, output: 
 
     from nodes.common.local_time import set_zone
     from orchestrator.admin.bank.status import describe_status, fetch_status, status_to_json
-    from orchestrator.admin.monitoring.status import NEEDS_ATTENTION
 
     address, tls = find_gateway(folder=folder, bank=bank, gateway=gateway)
     status = fetch_status(address, find_node(folder, tls.identity.name), tls)

@@ -48,7 +48,7 @@ async def test_the_status_counts_a_customer_once_the_open_has_committed(engine):
     events = [Received(prepares, [True] * 3, [], None), Received([], [], decisions, None)]
     await engine.query(lambda state: process_batch(state, events, 1, Mock()))
     bank, status = Mock(_customers=2, _currency="INR"), GetStatusResponse()
-    main_module.Bank._describe_ledger(bank, engine, Mock(is_connected=lambda: True), Mock(), status)
+    main_module.Bank._describe_ledger(bank, engine, Mock(is_connected=lambda: True), Mock(position=None), status)
     assert (status.bank.customers, status.bank.in_doubt) == (3, 1)
 
 
@@ -61,7 +61,7 @@ async def test_the_status_warns_at_four_fifths_of_the_ceiling(engine, percent, c
 
     await engine.query(fill)
     status = GetStatusResponse()
-    main_module.Bank._describe_ledger(Mock(_customers=2), engine, Mock(is_connected=lambda: True), Mock(), status)
+    main_module.Bank._describe_ledger(Mock(_customers=2), engine, Mock(is_connected=lambda: True), Mock(position=None), status)
     assert [warning.code for warning in status.coded_warnings] == codes
 
 
@@ -77,7 +77,7 @@ async def test_the_status_has_the_net_debt_to_all_banks_and_the_age_of_the_oldes
     await engine.query(pay)
     monkeypatch.setattr(main_module.clock, "now_us", lambda: 9000)
     status = GetStatusResponse()
-    main_module.Bank._describe_ledger(Mock(_customers=2), engine, Mock(is_connected=lambda: True), Mock(), status)
+    main_module.Bank._describe_ledger(Mock(_customers=2), engine, Mock(is_connected=lambda: True), Mock(position=None), status)
     assert (status.bank.net_due_minor, status.bank.currency, status.bank.oldest_in_doubt_ms) == (23, "INR", 8)
 
 
