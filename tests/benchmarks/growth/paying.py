@@ -66,7 +66,7 @@ def make_orders(payer: int, size: int, new_key: Callable[[], str] = text_key) ->
     return [PaymentOrder(new_key(), account, MERCHANT_ACCOUNT, 100, "INR") for _ in range(size)]
 
 
-class _Payers:
+class Payers:
     """Customers who pay the merchant through the client library, in slices. `close` logs them out."""
 
     def __init__(self, shop: Shop, runner: asyncio.Runner) -> None:
@@ -100,6 +100,17 @@ class _Payers:
             lambda for_s: self._runner.run(self._pay(1, 1, text_key, for_s, Samples())), slice_s
         )
 
+    def singly_until(self, is_done: Callable[[], bool]) -> float:
+        """Pay like `singly`, without a pause until ``is_done()``, and return the payments per second."""
+        started_s, count = time.monotonic(), 0
+        while not (count and is_done()):
+            [result] = self._runner.run(self._payers[1].pay_many(make_orders(1, 1)))
+            require(
+                isinstance(result, PaymentResult) and result.outcome == "committed", f"a payment ended: {result}"
+            )
+            count += 1
+        return count / (time.monotonic() - started_s)
+
     async def _pay(
         self, payer: int, size: int, new_key: Callable[[], str], for_s: float, samples: Samples
     ) -> Samples:
@@ -111,8 +122,8 @@ class _Payers:
 
 
 @contextmanager
-def _paying(shop: Shop, runner: asyncio.Runner) -> Iterator[_Payers]:
-    payers = _Payers(shop, runner)
+def log_in_payers(shop: Shop, runner: asyncio.Runner) -> Iterator[Payers]:
+    payers = Payers(shop, runner)
     try:
         yield payers
     finally:
@@ -125,7 +136,7 @@ def measure_rate(histories: Sequence[History], settings: Settings) -> Iterator[F
         runner = stack.enter_context(asyncio.Runner())
         shops = {history.payments: stack.enter_context(history.serving()) for history in histories}
         memory = {size: NodeMemory(shop) for size, shop in shops.items()}
-        payers = {size: stack.enter_context(_paying(shop, runner)) for size, shop in shops.items()}
+        payers = {size: stack.enter_context(log_in_payers(shop, runner)) for size, shop in shops.items()}
         for keys, new_key, target in (("time-ordered IDs", _ordered_key, 0.9), ("text keys", text_key, None)):
             contestants = {
                 str(size): partial(own.in_batches, settings.slice_s, new_key) for size, own in payers.items()
@@ -200,7 +211,7 @@ def measure_readers(history: History, settings: Settings) -> Iterator[Figure]:
     with (
         history.serving() as shop,
         asyncio.Runner() as runner,
-        _paying(shop, runner) as payers,
+        log_in_payers(shop, runner) as payers,
         ExitStack() as stack,
     ):
         channels = AsyncExitStack()
@@ -262,7 +273,7 @@ def measure_open_console(history: History, settings: Settings) -> Iterator[Figur
     with (
         history.serving() as shop,
         asyncio.Runner() as runner,
-        _paying(shop, runner) as payers,
+        log_in_payers(shop, runner) as payers,
         ExitStack() as stack,
     ):
         browsers = {user: stack.enter_context(shop.browser(user)) for user in (OPERATOR, MERCHANT)}
