@@ -57,7 +57,8 @@ def test_a_warning_without_a_known_code_is_kept():
 def test_a_bank_reports_the_most_serious_problem_of_its_own_ledger(fields, codes):
     ledger = Mock(commits=0, in_doubt=0, opened=0, oldest_hold=None, own_balances={}, ceiling_minor=None)
     ledger.own_ledger = OwnLedgerStatus(**fields)
-    parts = Mock(_customers=0), Mock(status=ledger), Mock(is_connected=lambda: True), Mock()
+    engine = Mock(status=ledger, sum_in_doubt_minor=int)
+    parts = Mock(_customers=0), engine, Mock(is_connected=lambda: True), Mock(position=None)
     assert codes_from(partial(Bank._describe_ledger, *parts)) == codes
 
 

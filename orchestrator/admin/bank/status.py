@@ -106,14 +106,15 @@ def status_to_json(status: BankStatus) -> dict[str, Any]:
 
 
 def _node_to_json(node: GetStatusResponse) -> dict[str, Any]:
+    is_leader = node.HasField("bank")
     return {
         "is_ready": node.is_ready,
         "version": node.version,
         "certificate_expires_at": node.certificate.not_after.ToJsonString(),
-        "has_own_ledger": node.bank.HasField("own_ledger"),
-        "in_doubt": node.bank.in_doubt,
-        "in_doubt_minor": node.bank.in_doubt_minor,
-        "oldest_in_doubt_ms": node.bank.oldest_in_doubt_ms,
+        "has_own_ledger": node.bank.HasField("own_ledger") if is_leader else None,
+        "in_doubt": node.bank.in_doubt if is_leader else None,
+        "in_doubt_minor": node.bank.in_doubt_minor if is_leader else None,
+        "oldest_in_doubt_ms": node.bank.oldest_in_doubt_ms if is_leader else None,
     }
 
 

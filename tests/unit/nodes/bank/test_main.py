@@ -41,6 +41,16 @@ def test_a_bank_with_an_invalid_name_does_not_start(name):
     assert "Invalid value for '--name'" in result.output
 
 
+async def test_the_status_adds_up_the_money_in_doubt(engine):
+    prepares = [Prepare(opening(user, minor, "HDFC"), 1) for user, minor in (("carol", 5), ("dave", 7))]
+    await engine.query(lambda state: process_batch(state, [Received(prepares, [True] * 2, [], None)], 1, Mock()))
+    status = GetStatusResponse()
+    main_module.Bank._describe_ledger(
+        Mock(_customers=2), engine, Mock(is_connected=lambda: True), Mock(position=None), status
+    )
+    assert (status.bank.in_doubt, status.bank.in_doubt_minor) == (2, 12)
+
+
 async def test_the_status_counts_a_customer_once_the_open_has_committed(engine):
     carol, dave, erin = (opening(user, 0, "HDFC") for user in ("carol", "dave", "erin"))
     decisions = [DecisionMessage(*carol.key, 1, True), DecisionMessage(*dave.key, 1, False)]
@@ -61,7 +71,9 @@ async def test_the_status_warns_at_four_fifths_of_the_ceiling(engine, percent, c
 
     await engine.query(fill)
     status = GetStatusResponse()
-    main_module.Bank._describe_ledger(Mock(_customers=2), engine, Mock(is_connected=lambda: True), Mock(position=None), status)
+    main_module.Bank._describe_ledger(
+        Mock(_customers=2), engine, Mock(is_connected=lambda: True), Mock(position=None), status
+    )
     assert [warning.code for warning in status.coded_warnings] == codes
 
 
@@ -77,7 +89,9 @@ async def test_the_status_has_the_net_debt_to_all_banks_and_the_age_of_the_oldes
     await engine.query(pay)
     monkeypatch.setattr(main_module.clock, "now_us", lambda: 9000)
     status = GetStatusResponse()
-    main_module.Bank._describe_ledger(Mock(_customers=2), engine, Mock(is_connected=lambda: True), Mock(position=None), status)
+    main_module.Bank._describe_ledger(
+        Mock(_customers=2), engine, Mock(is_connected=lambda: True), Mock(position=None), status
+    )
     assert (status.bank.net_due_minor, status.bank.currency, status.bank.oldest_in_doubt_ms) == (23, "INR", 8)
 
 
