@@ -212,6 +212,8 @@ def test_an_operator_activates_and_logs_in_with_a_passkey_at_the_staffs_host_onl
         files = {"file": camt.file_of(camt.entry()).ljust(5_000_000)}
         assert camt.IBAN in staff.post("/top-ups/statement", data=form, files=files).text
         assert public.post("/top-ups/statement", data=form, files=files).status_code == 413
+        too_large = staff.post("/top-ups/list", data=form, files={"file": bytes(30_000_000)})
+        assert (too_large.status_code, "25 MB" in too_large.text) == (413, True)
 
 
 def cookie_header(browser):
