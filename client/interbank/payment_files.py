@@ -23,7 +23,7 @@ from interbank import pain
 from interbank.csv_writer import CsvWriter
 from interbank.errors import ClientError, IdempotencyConflict, InvalidArgument, PermissionDenied, Rejected
 from interbank.lists.rows import Choices, Layout, ListError, Row, WrongLength
-from interbank.lists.table import SplitAmount, Table
+from interbank.lists.table import SplitAmount, Table, is_workbook
 from interbank.models import PaymentResult, describe_reason
 from interbank.money import PAYMENT_MAX, format_amount, format_money, normalize_currency, parse_amount
 from interbank.names import normalize_account, normalize_bic, normalize_iban, normalize_user
@@ -34,9 +34,10 @@ FILE_BYTES_MAX = 128 * 2**20
 FILE_PAYMENTS_MAX = 200_000
 FILE_HASHES_MAX, FILE_IDS_MAX = 100_000, 100
 """The most ``payment_hashes`` and ``end_to_end_ids`` in one ``RegisterFileRequest``."""
+START_BYTES = FILE_BYTES_MAX // 4
+"""How much of a larger file to pass to `refuse_long_list`."""
 
 _REFERENCE_MAX = 35
-_START_BYTES = FILE_BYTES_MAX // 4
 _COLUMNS = ("payer", "payee", "amount", "currency", "memo", "end_to_end_id")
 _REFERENCES = "end_to_end_id", "creditor_reference"
 _ENCODING_OPTION = 'encoding="windows-1252"'
@@ -242,16 +243,16 @@ def read_payment_file(
         if (size := Path(source).stat().st_size) > FILE_BYTES_MAX:
             raise InvalidFile([_too_large()])
         with Path(source).open("rb") as file:
-            if size > _START_BYTES:
-                _refuse_long_list(file.read(_START_BYTES), key, encoding)
+            if size > START_BYTES:
+                refuse_long_list(file.read(START_BYTES), key, encoding)
                 file.seek(0)
             source = file.read(FILE_BYTES_MAX + 1)
     return _Reader(source, currency).read(key, encoding, encoding_option)
 
 
-def _refuse_long_list(start: bytes, key: str, encoding: str) -> None:
+def refuse_long_list(start: bytes, key: str, encoding: str) -> None:
     """Raise `InvalidFile` if the ``start`` of a CSV file has too many rows, before the rest needs memory."""
-    if pain.is_xml(start) or start.count(b"\n") <= FILE_PAYMENTS_MAX:
+    if pain.is_xml(start) or is_workbook(start) or start.count(b"\n") <= FILE_PAYMENTS_MAX:
         return
     try:
         Table(start, _layout(), Choices(encoding, (), ""))

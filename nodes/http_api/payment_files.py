@@ -3,6 +3,7 @@
 import asyncio
 import io
 import re
+from collections.abc import AsyncIterator
 from functools import partial
 from http import HTTPStatus
 from typing import Annotated
@@ -23,7 +24,7 @@ from interbank.errors import STREAM_REJECTIONS
 from interbank.file_payer import FilePayer, summarize
 from interbank.lists.table import is_workbook
 from interbank.models import answer_from_proto
-from interbank.payment_files import FILE_BYTES_MAX, Instruction
+from interbank.payment_files import FILE_BYTES_MAX, START_BYTES, Instruction, refuse_long_list
 from interbank.retry import Answer
 from interbank.v1 import access_pb2
 from interbank.v1 import payment_pb2 as pb
@@ -69,7 +70,7 @@ async def pay_file(
     if media_type not in ("application/xml", "text/xml", "text/csv"):
         raise Problem(415, "unsupported_media_type", "send the header Content-Type: application/xml or text/csv")
     key = idempotency_key(request) if media_type == "text/csv" or KEY_HEADER in request.headers else ""
-    charset = _CHARSET.search(request.headers["content-type"])
+    encoding = charset[1] if (charset := _CHARSET.search(request.headers["content-type"])) else ""
     wants_report = media_type in request.headers.get("accept", "").lower() and not query.dry_run
     payer = FilePayer(
         user,
@@ -83,11 +84,11 @@ async def pay_file(
     try:
         with _in_progress.hold(client), _in_progress_by_user.hold(user):
             result = await payer.pay(
-                await _read_body(request),
+                await _read_body(request, key, encoding),
                 key,
                 dry_run=query.dry_run,
                 force=query.force,
-                encoding=charset[1] if charset else "",
+                encoding=encoding,
                 encoding_option=f"`Content-Type: {media_type}; charset=windows-1252`",
             )
             return await asyncio.to_thread(_respond, result, media_type if wants_report else "")
@@ -103,19 +104,32 @@ async def pay_file(
         raise Problem(status, code, detail, error.violations, mistakes=mistakes) from None
 
 
-async def _read_body(request: Request) -> bytes:
+async def _read_body(request: Request, key: str, encoding: str) -> bytes:
     request.state.body_bytes_max = FILE_BYTES_MAX  # only now that the gateway has confirmed the session
     try:
         async with asyncio.timeout(_UPLOAD_TIMEOUT_S):
             body = io.BytesIO()  # Joining the chunks would need the memory twice.
-            async for chunk in request.stream():
+            chunks = request.stream()
+            async for chunk in chunks:
                 body.write(chunk)
+                if body.tell() - len(chunk) < START_BYTES <= body.tell():
+                    await _check_start(body.getvalue(), chunks, key, encoding)
     except TimeoutError:
         raise Problem(503, "unavailable", f"the file did not arrive within {_UPLOAD_TIMEOUT_S:g} s") from None
     content = body.getvalue()
     if is_workbook(content):  # A fault in the native library that reads workbooks would end this public process.
         raise Problem(415, "unsupported_media_type", "the body is a workbook or an archive; send a CSV file")
     return content
+
+
+async def _check_start(start: bytes, rest: AsyncIterator[bytes], key: str, encoding: str) -> None:
+    """Raise `InvalidFile` if a file already has too many rows, so that the ``rest`` needs no memory."""
+    try:
+        await asyncio.to_thread(refuse_long_list, start, key, encoding)
+    except InvalidFile:
+        async for _ in rest:  # Many clients read no response until they have sent everything.
+            pass
+        raise
 
 
 def _respond(result: FileResult, report_type: str) -> Response:

@@ -225,7 +225,7 @@ def test_size_payments_and_mistakes_are_capped(monkeypatch):
 
 def test_the_start_of_a_large_file_decides_only_that_it_has_too_many_rows(tmp_path, monkeypatch):
     monkeypatch.setattr(payment_files, "FILE_PAYMENTS_MAX", 20)
-    monkeypatch.setattr(payment_files, "_START_BYTES", 1000)
+    monkeypatch.setattr(payment_files, "START_BYTES", 1000)
     header, row = b"payer,payee,amount\n", b"a@A,b@B,1\n"
     (path := tmp_path / "file.csv").write_bytes(header + (row + b"\n" * 90) * 20)
     assert len(payment_files.read_payment_file(path, "k", "INR").instructions) == 20

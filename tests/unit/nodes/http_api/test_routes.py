@@ -2,6 +2,7 @@
 
 import re
 import time
+import tracemalloc
 from contextlib import aclosing
 from functools import partial
 from unittest.mock import AsyncMock, Mock
@@ -204,6 +205,24 @@ async def test_a_duplicate_file_is_422_and_the_gateway_gets_only_the_options_tha
     assert (await api.post("/v1/payment_files", params=options, **FILE)).status_code == 422
     [sent] = stubs.RegisterFile.call_args.args
     assert (sent.force, sent.dry_run) == ("force" in options, "dry_run" in options)
+
+
+async def test_a_file_with_far_too_many_rows_is_refused_without_being_kept(api, monkeypatch):
+    async def parts():
+        yield b"payer,payee,amount\n"
+        for _ in range(200):
+            yield b"alice@SBI,bob@SBI,1\n" * 5000
+
+    monkeypatch.setattr("interbank.payment_files.FILE_PAYMENTS_MAX", 20)
+    monkeypatch.setattr("nodes.http_api.payment_files.START_BYTES", 1000)
+    await api.post("/v1/payment_files", **FILE | {"content": ""})  # The first request builds the application.
+    tracemalloc.start()
+    try:
+        response = await api.post("/v1/payment_files", **FILE | {"content": parts()})
+        assert tracemalloc.get_traced_memory()[1] < 5_000_000
+    finally:
+        tracemalloc.stop()
+    assert (response.status_code, response.json()["mistakes"][0]["reason"]) == (400, "AM18")
 
 
 async def test_limits_and_lifetimes_reach_the_gateway(api, stubs):
