@@ -29,7 +29,7 @@ class Deadlines:
     slow_call_s: float = 60.0
     """The deadline for a call that reads many records or makes many transactions."""
     bulk_call_s: float = 600.0
-    """The deadline for previewing or importing a bank statement, which can have tens of thousands of entries."""
+    """The deadline for a call with a whole bank statement or list, which can have tens of thousands of rows."""
     positions_s: float = 3.0
     """The deadline for the snapshot from which the console shows the banks' positions.
 

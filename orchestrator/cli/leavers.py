@@ -73,7 +73,7 @@ def user_leave(
     require_running(config := load_config(folder.config))
     money = partial(format_money, currency=config.currency)
     with connect_gateway(config) as gateway:
-        rows = gateway.call(query, deadlines.slow_call_s).rows
+        rows = gateway.call(query, deadlines.bulk_call_s).rows
         left_out = {row.leaver.name: row.obstacle for row in rows if row.obstacle and not row.has_left}
         left_earlier = [row.leaver.name for row in rows if row.has_left]
         ready = [row for row in rows if not row.obstacle]

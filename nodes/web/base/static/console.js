@@ -37,6 +37,8 @@ async function sendForm(form, url, request) {
 document.addEventListener("htmx:config:request", ({ detail: { ctx } }) => {
   const isPart = ctx.request.method === "GET";
   if (isPart || ctx.sourceElement.matches("[data-repeatable]")) ctx.request.timeout = 0;
+  // The upload and the preview of a long list can take more than the minute that htmx allows.
+  if (ctx.sourceElement.matches("[hx-encoding]")) ctx.request.timeout = 0;
   if (isPart) ctx.fetch = (url, request) => fetchPart(ctx.sourceElement, url, request);
 });
 document.addEventListener("htmx:before:request", ({ detail: { ctx } }) => {

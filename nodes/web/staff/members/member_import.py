@@ -55,7 +55,7 @@ async def preview_members(request: Request, console: CurrentConsole, session: Cu
     query, verdicts = pb.PreviewUserImportRequest(members=[row.member for row in rows]), []
     try:
         if rows or not errors:
-            timeout_s = deadlines.slow_call_s
+            timeout_s = deadlines.bulk_call_s
             found = await session.call(console, query, timeout_s)
             verdicts = [*found.verdicts]
     except InvalidArgument as error:
@@ -81,7 +81,7 @@ async def import_members(request: Request, console: CurrentConsole, session: Cur
             members = pb.PreviewUserImportRequest.FromString(content).members
         except (ValueError, zlib.error, DecodeError):
             raise InvalidArgument("the form is incomplete: upload the file again") from None
-        timeout_s = deadlines.slow_call_s
+        timeout_s = deadlines.bulk_call_s
         wanted = pb.ImportUsersRequest(members=members, reason=reason, operator_password=password)
         report = await session.call(console, wanted, timeout_s)
         summary = summarize_import(members, report.verdicts, console.config.currency)

@@ -181,7 +181,7 @@ async def preview_leavers(request: Request, console: CurrentConsole, session: Cu
             raise FormError("either paste a list, or choose a file", "text")
         leavers, warnings = await asyncio.to_thread(read_leavers, content, choices)
         query = pb.PreviewOffboardingRequest(leavers=leavers)
-        timeout_s = deadlines.slow_call_s
+        timeout_s = deadlines.bulk_call_s
         preview = await session.call(console, query, timeout_s)
     except ListError as error:
         return page(request, "user_tasks_leavers.html.j2", 400, text=text, **upload.context(error))
@@ -209,7 +209,7 @@ async def offboard_leavers(request: Request, console: CurrentConsole, session: C
             idempotency_key=str(form.get("idempotency_key", "")),
             operator_password=str(form.get("operator_password", "")),
         )
-        timeout_s = deadlines.slow_call_s
+        timeout_s = deadlines.bulk_call_s
         report = await session.call(console, departures, timeout_s)
         count = len(leavers) - len(report.left_out)
         return receipt(request, "user_tasks_left.html.j2", count=count, left_out=report.left_out)

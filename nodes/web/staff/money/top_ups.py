@@ -150,7 +150,7 @@ async def _import_statement(request: Request, console: Console, session: Session
 
 
 async def _run_batch(request: Request, console: Console, session: Session) -> Response:
-    form, timeout_s = await request.form(), deadlines.slow_call_s
+    form, timeout_s = await request.form(), deadlines.bulk_call_s
     kind = Kind.WITHDRAWAL if form.get("kind") == "withdrawal" else Kind.DEPOSIT
     name, reason = (str(form.get(field, "")).strip() for field in ("name", "reason"))
     if not name:
