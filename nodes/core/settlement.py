@@ -6,9 +6,9 @@ A *window* is a range of the decision log. It is first open, then closed, and fi
 difference between the running totals at its two ends. Closing a window therefore takes the same time for any
 number of payments, and does not involve the banks.
 
-To settle a window, the operator confirms that the banks have paid each other outside the cluster. Each `Debt` of
-the window is then cancelled by one transaction. Each pair of banks settles its debts in the order of the
-windows, independently of the other pairs. An absent bank therefore delays only its own debts.
+The banks pay each `Debt` of a closed window outside the cluster. Once its creditor or the operator confirms that,
+one transaction cancels the debt. A window is settled when all its debts are. Each pair of banks settles its debts
+in the order of the windows, independently of the other pairs. A late bank therefore delays only its own debts.
 
 Once all banks have applied the same decisions, the amount that one bank records as owing to another equals the
 amount that the other bank records as being owed, so the positions sum to zero. If they do not, a transaction was
@@ -27,6 +27,8 @@ from interbank.money import format_amount
 from nodes.core.ledger import Account, counterparty_bank, paid_in_account
 from nodes.core.models import BY_OPERATOR, THE_BANK, IdempotencyKey, Kind, Record, Transaction
 from nodes.core.totals import Flow, Flows, Totals
+
+_OVERDUE_AFTER_US = 7 * 86_400 * 1_000_000
 
 # -- windows --------------------------------------------------------------------
 
@@ -71,6 +73,15 @@ def window_number(settlement: Transaction) -> int:
     return int.from_bytes(settlement.original_id[:8])
 
 
+def accounts_as_paid(transaction: Transaction) -> tuple[str, str]:
+    """Return the account that pays and the account that is paid, as logs and exports show them.
+
+    A settlement is booked from the creditor to the debtor in order to cancel the debt, but the debtor has paid.
+    """
+    payer, payee = f"{transaction.payer}@{transaction.payer_bank}", f"{transaction.payee}@{transaction.payee_bank}"
+    return (payee, payer) if transaction.kind is Kind.SETTLEMENT else (payer, payee)
+
+
 def debt_of(settlement: Transaction) -> Debt:
     """Return the debt that a settlement cancels."""
     banks = settlement.payee_bank, settlement.payer_bank
@@ -95,7 +106,7 @@ class Window(Record, frozen=True):
     settled_at_us: int = 0
     settled_by: str = ""
     reference: str = ""
-    """The operator's reference for the transfers that the banks made outside the cluster."""
+    """A summary of the debts' references. Each debt's own reference is the memo of its settlement."""
     is_recovered: bool = False
     """Whether this window replaces windows that were lost with the gateway's database.
 
@@ -186,6 +197,19 @@ class Windows:
     def number_of(self, sequence: int) -> int:
         """Return the number of the window, closed or open, that contains the decision numbered ``sequence``."""
         return 1 + next((window.number for window in reversed(self.closed.values()) if window.until < sequence), 0)
+
+    def open_debts(self) -> Iterator[Debt]:
+        """Yield the debts of the closed windows that have no settlement, oldest first."""
+        for debts in self.unpaid.values():
+            yield from debts.values()
+
+    def is_open(self, debt: Debt) -> bool:
+        """Return whether a debt of a closed window has no settlement yet."""
+        return debt.banks in self.unpaid.get(debt.window, {})
+
+    def is_overdue(self, number: int, now_us: int) -> bool:
+        """Return whether a window's open debts are overdue, because it was closed at least a week ago."""
+        return now_us - self.closed[number].closed_at_us >= _OVERDUE_AFTER_US
 
     def due_window(self, debt: Debt) -> int:
         """Return the number of the window that the two banks of an unpaid ``debt`` must settle next."""

@@ -9,6 +9,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from interbank.csv_writer import Amount, Row
 from interbank.money import format_money
 from interbank.v1 import settlement_pb2 as pb
+from interbank.v1.payment_pb2 import TRANSACTION_KIND_SETTLEMENT, Payment
 from nodes.core.settlement import Positions
 
 ACCOUNT_COLUMNS = (
@@ -72,12 +73,19 @@ def describe_debt(debt: pb.Debt, verb: str = "pays") -> str:
     return f"{debt.debtor} {verb} {debt.creditor} {format_money(int(debt.amount_minor), debt.currency)}"
 
 
+def accounts_as_paid(payment: Payment) -> tuple[str, str]:
+    """Return the account that pays and the account that is paid. In a settlement, the debtor pays."""
+    if payment.kind == TRANSACTION_KIND_SETTLEMENT:
+        return payment.payee_account, payment.payer_account
+    return payment.payer_account, payment.payee_account
+
+
 def summary_to_json(window: pb.Window) -> dict[str, object]:
     """Return the JSON summary of a window, without its report. Times are in RFC 3339 format, or None."""
     document = {
         name: getattr(window, name)
         for name in window.DESCRIPTOR.fields_by_name
-        if name not in ("banks", "debts", "settled_debts")
+        if name not in ("banks", "debts", "settled_debts", "settlements")
     }
     times = {name: at for name, at in document.items() if isinstance(at, Timestamp)}
     return (
@@ -93,8 +101,14 @@ def report_to_json(window: pb.Window, balances: Sequence[pb.WindowBalance] = ())
         "banks": [*map(_row_to_json, window.banks)],
         "debts": [*map(_row_to_json, window.debts)],
         "settled_debts": [*map(_row_to_json, window.settled_debts)],
+        "settlements": [*map(_settlement_to_json, window.settlements)],
         "balances": [*map(_row_to_json, balances)],
     }
+
+
+def _settlement_to_json(settlement: pb.DebtSettlement) -> dict[str, object]:
+    values = {name: getattr(settlement, name) for name in settlement.DESCRIPTOR.fields_by_name}
+    return values | {"settled_at": settlement.settled_at.ToJsonString()}
 
 
 def _row_to_json(row: pb.WindowPosition | pb.WindowBalance | pb.Debt) -> dict[str, object]:

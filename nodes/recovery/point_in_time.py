@@ -34,7 +34,7 @@ from nodes.core.kinds import CUSTOMER_TRANSFERS, FOLLOW_ONS, GATEWAY_ONLY, MANDA
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, Outcome, Reason, new_gateway_id
 from nodes.core.process_names import GATEWAY
 from nodes.core.roles import Role
-from nodes.core.settlement import Debt
+from nodes.core.settlement import Debt, Windows
 from nodes.core.users.display_names import DisplayName
 from nodes.core.users.registry import (
     DeclaredUser,
@@ -46,7 +46,7 @@ from nodes.core.users.registry import (
     stamp,
 )
 from nodes.core.users.webhooks import Endpoint
-from nodes.gateway.batch import begin_epoch
+from nodes.gateway.batch import begin_epoch, cancelled_debts
 from nodes.gateway.services.bulk_funding.attempts import Series, load_series
 from nodes.gateway.services.events.webhooks import explain_ended_grant
 from nodes.gateway.services.member_banks.retirement import find_obligations
@@ -98,6 +98,8 @@ class StepBack(Struct, kw_only=True):
     """The number of later revocations, cancellations, voids and freezes that are recorded again."""
     unsettled_windows: list[int] = []
     """The numbers of the settlement windows that stay closed, but lose a later settlement."""
+    unsettled_debts: list[Debt] = []
+    """The debts of the windows that stay closed, which were settled later and are open again."""
     reopened_debts: list[Debt] = []
     """The debts of the settlement windows that were closed later, which the banks may already have paid."""
     removed: list[str] = []
@@ -214,9 +216,11 @@ async def step_back(
     """Turn ``store``, which continues ``backup`` up to ``to_us``, into a new timeline. Raises `RecoveryError`."""
     end, position = await store.chain_head(), await latest.tables.position()
     result = StepBack(ends_at_us=await read_time(store, end))
-    closed = {window.number for window in await store.windows()}
+    windows = Windows(await store.windows())
+    kept = set(await cancelled_debts(store, windows))
+    result.unsettled_debts = [debt for debt in await cancelled_debts(latest, windows) if debt not in kept]
     for window in {window.number: window for window in await latest.windows()}.values():
-        if window.number not in closed:
+        if window.number not in windows.closed:
             result.reopened_debts += window.debts()
         elif window.entry > end.number:
             result.unsettled_windows.append(window.number)

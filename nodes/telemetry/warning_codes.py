@@ -39,6 +39,7 @@ class WarningCode(StrEnum):
     SHORTFALL = auto()
     BANK_STATEMENT_OVERDUE = auto()
     MONTH_UNSIGNED = auto()
+    DEBT_OVERDUE = auto()
     PAYOUT_OVERDUE = auto()
     PAYOUT_UNRESOLVED = auto()
     PAYOUT_MISMATCH = auto()
@@ -140,6 +141,7 @@ REAL_MONEY_WARNINGS = (
     WarningCode.SHORTFALL,
     WarningCode.BANK_STATEMENT_OVERDUE,
     WarningCode.MONTH_UNSIGNED,
+    WarningCode.DEBT_OVERDUE,
     WarningCode.PAYOUT_OVERDUE,
     WarningCode.PAYOUT_UNRESOLVED,
     WarningCode.PAYOUT_MISMATCH,

@@ -9,6 +9,7 @@ from operator import attrgetter
 from interbank.money import format_money
 from nodes.bank_history.dropped import DroppedSummary
 from nodes.core.history.step_back import Repair
+from nodes.core.settlement import Debt
 from nodes.recovery.gateway import GatewayRecoveryResult, RescuedFunding
 from nodes.recovery.manifest import OUTBOX
 from nodes.recovery.payouts import Doubt
@@ -218,20 +219,28 @@ def _describe_dropped(dropped: DroppedSummary) -> Iterator[str]:
         yield f"  {money(paid.amount_minor)} from {paid.payer} to {paid.payee}, at {format_time(paid.at_us)}"
 
 
-def _describe_step_back(back: StepBack) -> Iterator[str]:
+def _describe_open_debts(back: StepBack) -> Iterator[str]:
+    def describe(debt: Debt) -> str:
+        amount = format_money(debt.amount_minor, debt.currency)
+        return f"  window {debt.window}: {amount} from {debt.debtor} to {debt.creditor}"
+
     for number in back.unsettled_windows:
         yield f"Window {number} is no longer settled."
-        command = f"cluster settlement settle {number} --reference TEXT"
-        yield f"  If the banks have paid, transfer nothing, and run `{command}` again."
+    if back.unsettled_debts:
+        yield "warning: these debts were settled later, and are open again:"
+        yield from map(describe, back.unsettled_debts)
+        yield "  If a debt has been paid, transfer nothing, and run `cluster settlement confirm` for it."
     if back.reopened_debts:
         yield "warning: these debts belong to windows that were closed later, and that are open again:"
-        for debt in back.reopened_debts:
-            amount = format_money(debt.amount_minor, debt.currency)
-            yield f"  window {debt.window}: {amount} from {debt.debtor} to {debt.creditor}"
+        yield from map(describe, back.reopened_debts)
         yield (
             "  The next `cluster settlement close` asks for the remaining debts again. The banks must deduct what"
             " they have already transferred from those debts."
         )
+
+
+def _describe_step_back(back: StepBack) -> Iterator[str]:
+    yield from _describe_open_debts(back)
     if gone := sorted({*back.removed} - {*back.reserved}):
         yield f"These users were added later, and are removed: {', '.join(gone)}."
         yield "  Add those whom you know with `cluster user add`, or `cluster user import` and a new --links file."

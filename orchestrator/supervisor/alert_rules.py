@@ -44,6 +44,7 @@ _WORDING: dict[str, tuple[str, str]] = {
         "a month has been unsigned for three weeks",
         "Open Reconciliation in the console.",
     ),
+    WarningCode.DEBT_OVERDUE: ("a bank's debt has been open for a week", "Open Settlement in the console."),
     WarningCode.PAYOUT_OVERDUE: ("a payout has been open for a week", "Open Payouts in the console."),
     WarningCode.PAYOUT_UNRESOLVED: ("a payout has come back, or is in doubt", "Open Payouts in the console."),
     WarningCode.PAYOUT_MISMATCH: ("a statement contradicts a payout", "Open Top-ups in the console at once."),

@@ -1,5 +1,7 @@
 """The console's scripts, layout and accessibility, and real outages. test_pages.py tests its routes."""
 
+import csv
+import json
 import os
 import re
 import signal
@@ -20,7 +22,8 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.lab.chaos.failpoints import Crash, armed, get_failpoint
 from orchestrator.lab.demo import is_prepared
 from orchestrator.lab.harness.cluster import ClusterHandle
-from tests.support.browser import assert_accessible, assert_finished, button
+from tests.support.browser import assert_accessible, assert_finished, button, look_at
+from tests.support.lost_connection import Form, press_despite
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
 from tests.support.server_thread import in_thread
 from tests.support.silent_proxy import SilentProxy
@@ -248,16 +251,56 @@ def test_an_operator_closes_one_window_and_settles_it_while_an_auditor_watches(c
     assert page.request.fetch(sent.value).ok
     assert page.get_by_role("link", name="transfer").get_attribute("href") == "/payments?window=1"
     assert_finished(page)
-    page.get_by_label("Reference").fill("a\u202eb")
+    page.get_by_label("Reference of their transfers").fill("a\u202eb")
     button(page, "Settle window 1").click()
     expect(page.locator("form .mistake")).to_contain_text("reference", ignore_case=True)
-    page.get_by_label("Reference").fill(HOSTILE)
+    page.get_by_label("Reference of their transfers").fill(HOSTILE)
     button(page, "Settle window 1").click()
     expect(page.get_by_text("SBI paid HDFC")).to_be_visible()
     expect(page.locator("dd", has_text="by dave")).to_have_count(2)
     expect(auditor.get_by_label("Windows").locator(".badge")).to_have_text(["open", "settled"])
     expect(auditor.get_by_role("cell", name=HOSTILE)).to_be_visible()
     expect(position).to_contain_text("nothing")
+
+
+@pytest.mark.ci
+def test_a_creditor_and_an_operator_confirm_the_debts_of_a_window_one_by_one(cluster, open_page, api):
+    def read_window():
+        return cluster.report("settlement", "show", number)
+
+    for payer, payee, rupees in ("SBI", "HDFC", 30), ("ICICI", "HDFC", 20), ("ICICI", "SBI", 10):
+        send(api, f"alice@{payer}", f"alice@{payee}", rupees)
+    number = str(cluster.report("settlement", "show")["number"])
+    cluster.run("settlement", "close", number)
+    page = open_page(cluster, "dave", "/overview")
+    expect(page.locator("#positions tr", has_text="SBI").locator("td")).to_have_text(
+        ["-₹20.00", "₹30.00", "₹20.00", "₹1,000.00"]
+    )
+    look_at(page, "overview-positions")
+    page.goto("/settlement")
+    expect(page.locator("#debts tbody tr")).to_have_count(3)
+    expect(page.locator("#cap-SBI")).to_contain_text("₹30.00")
+    look_at(page, "open-debts")
+
+    confirm = "bank", "confirm", number, "ICICI", "--bank", "HDFC", "--reference", HOSTILE, "-o", "json"
+    assert [json.loads(cluster.run(*confirm).stdout)["replayed"] for _ in range(2)] == [False, True]
+    page.clock.install()
+    page.goto(f"/settlement/{number}")
+    expect(page.locator(".confirmation")).to_contain_text(f"by HDFC, reference {HOSTILE}")
+    look_at(page, "window-debts")
+    page.get_by_label("Debt that was paid").select_option("SBI/HDFC")
+    page.get_by_label("Reference of its transfer").fill("second")
+    form = Form(button(page, "Confirm this debt"), "SBI paid HDFC", 30)
+    press_despite(form, "answer lost", lambda: len(read_window()["settlements"]) == 2)
+    cluster.run("settlement", "confirm", number, "ICICI", "SBI", "--reference", "third")
+    window = read_window()
+    assert window["state"] == "settled"
+    assert [paid["reference"] for paid in window["settlements"]] == [HOSTILE, "second", "third"]
+
+    rows = csv.DictReader(
+        page.request.get("/payments/export?kind=settlement").text().lstrip("\ufeff").splitlines()
+    )
+    assert next((row["payer"], row["payee"]) for row in rows) == ("'@ICICI", "'@SBI")
 
 
 # -- outages --------------------------------------------------------------------

@@ -269,7 +269,7 @@ def test_a_run_starts_once_and_its_window_is_settled_once(cluster, open_page, fa
     press_despite(form, fault, lambda: list_withdrawals(cluster, name) == [site.amount])
 
     page = site.open("dave", f"/settlement/{window}")
-    page.get_by_label("Reference").fill("RTGS")
+    page.get_by_label("Reference of their transfers").fill("RTGS")
     form = Form(button(page, f"Settle window {window}"), "ICICI paid HDFC", site.amount)
     press_despite(form, fault, lambda: cluster.report("settlement", "show", str(window))["state"] == "settled")
 

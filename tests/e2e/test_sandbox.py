@@ -407,6 +407,9 @@ def test_ten_years_later_a_pending_webhook_is_verified_and_the_cluster_is_sound(
         secret = create(http, "webhook_endpoints", shop, url=f"http://127.0.0.1:{server.server_port}/")["secret"]
         transfer(http, create(http, "test/customers"), shop)
         server.handle_request()
+        for window in reversed(json.loads(run("settlement", "ls", "-n", "1000", "-o", "json"))["windows"]):
+            if window["needs_settlement"]:  # Its debts would be overdue.
+                run("settlement", "settle", str(window["number"]), "--reference", "wire")
         now = json.loads(run("sandbox", "advance", "--days=3653"))["now"]
         for _ in range(3):  # The first of these attempts may have begun before the advance.
             server.handle_request()

@@ -223,7 +223,7 @@ def test_it_takes_two_operators_to_close_a_window_and_to_settle_it(cluster, open
     button(olga, "Accept").click()
     expect(olga.locator(".notice")).to_contain_text("The change has taken effect")
     dave.goto("/settlement/1")
-    dave.get_by_label("Reference").fill("RTGS 4711")
+    dave.get_by_label("Reference of their transfers").fill("RTGS 4711")
     button(dave, "Settle window 1").click()
     olga.goto(proposal_link(dave))
     assert {"Debt": "ICICI has paid HDFC ₹7.00", "Reference": "RTGS 4711"}.items() <= facts(olga).items()

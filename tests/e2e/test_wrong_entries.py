@@ -170,7 +170,12 @@ def open_money(cluster, dave):
     yield from forms_at(dave, "/accounts/lea@HDFC", "/accounts/lea@HDFC?verb=deposit&amount=1")
     yield from forms_at(dave, "/drawers/desk@HDFC", "/drawers/desk@HDFC?resize=true")
     window = dave.get("/settlement").form("/close").submit().location
-    yield from forms_at(dave, window)
+
+    def add_debt(found):
+        found.window.debts.add(debtor="SBI", creditor="HDFC", amount_minor="1", currency="INR")
+
+    with cluster.gateway.intercepting("GetWindow", edit=add_debt):
+        yield from forms_at(dave, window)
 
     def add_file(preview):
         preview.run.pain_version = "09"

@@ -214,6 +214,7 @@ class CounterpartyTotals(google.protobuf.message.Message):
     IN_MINOR_FIELD_NUMBER: builtins.int
     NET_MINOR_FIELD_NUMBER: builtins.int
     IS_SETTLED_FIELD_NUMBER: builtins.int
+    REFERENCE_FIELD_NUMBER: builtins.int
     other_bank: builtins.str
     """The name of the other bank."""
     out_count: builtins.int
@@ -230,6 +231,8 @@ class CounterpartyTotals(google.protobuf.message.Message):
     """
     is_settled: builtins.bool
     """True if the window is closed, and that claim or debt has been settled."""
+    reference: builtins.str
+    """The reference with which it was settled. It is empty until then, or if a recovery has lost it."""
     def __init__(
         self,
         *,
@@ -240,10 +243,81 @@ class CounterpartyTotals(google.protobuf.message.Message):
         in_minor: builtins.str = ...,
         net_minor: builtins.str = ...,
         is_settled: builtins.bool = ...,
+        reference: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["in_count", b"in_count", "in_minor", b"in_minor", "is_settled", b"is_settled", "net_minor", b"net_minor", "other_bank", b"other_bank", "out_count", b"out_count", "out_minor", b"out_minor"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["in_count", b"in_count", "in_minor", b"in_minor", "is_settled", b"is_settled", "net_minor", b"net_minor", "other_bank", b"other_bank", "out_count", b"out_count", "out_minor", b"out_minor", "reference", b"reference"]) -> None: ...
 
 Global___CounterpartyTotals: typing_extensions.TypeAlias = CounterpartyTotals
+
+@typing.final
+class ConfirmClaimRequest(google.protobuf.message.Message):
+    """The request message of `ConfirmClaim`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    WINDOW_FIELD_NUMBER: builtins.int
+    DEBTOR_FIELD_NUMBER: builtins.int
+    REFERENCE_FIELD_NUMBER: builtins.int
+    window: builtins.int
+    """The number of the window in which the claim arose. Required."""
+    debtor: builtins.str
+    """The name of the bank that has paid. Required."""
+    reference: builtins.str
+    """A reference to the transfer that paid the claim outside the cluster: up to 140 characters on one line. The
+    debtor and the operator can read it. Required.
+    """
+    def _unary_response(self) -> ConfirmClaimResponse: ...
+    def __init__(
+        self,
+        *,
+        window: builtins.int = ...,
+        debtor: builtins.str = ...,
+        reference: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["debtor", b"debtor", "reference", b"reference", "window", b"window"]) -> None: ...
+
+Global___ConfirmClaimRequest: typing_extensions.TypeAlias = ConfirmClaimRequest
+
+@typing.final
+class ConfirmClaimResponse(google.protobuf.message.Message):
+    """The response message of `ConfirmClaim`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CREDITOR_FIELD_NUMBER: builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+    CURRENCY_FIELD_NUMBER: builtins.int
+    REFERENCE_FIELD_NUMBER: builtins.int
+    SETTLED_AT_FIELD_NUMBER: builtins.int
+    REPLAYED_FIELD_NUMBER: builtins.int
+    creditor: builtins.str
+    """The name of the calling bank."""
+    amount_minor: builtins.str
+    """The amount of the claim, in minor units, as a decimal string."""
+    currency: builtins.str
+    """The currency of the claim, as an ISO 4217 code such as `INR`."""
+    reference: builtins.str
+    """The reference with which the claim was first confirmed. It is empty if a recovery has lost it."""
+    replayed: builtins.bool
+    """True if the claim was already settled, so this call changed nothing."""
+    @property
+    def settled_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """The time at which the claim was settled. It may be missing for a window that a recovery has replaced."""
+
+    def __init__(
+        self,
+        *,
+        creditor: builtins.str = ...,
+        amount_minor: builtins.str = ...,
+        currency: builtins.str = ...,
+        reference: builtins.str = ...,
+        settled_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        replayed: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["settled_at", b"settled_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "creditor", b"creditor", "currency", b"currency", "reference", b"reference", "replayed", b"replayed", "settled_at", b"settled_at"]) -> None: ...
+
+Global___ConfirmClaimResponse: typing_extensions.TypeAlias = ConfirmClaimResponse
 
 @typing.final
 class ListBankPaymentsRequest(google.protobuf.message.Message):

@@ -49,6 +49,11 @@ class MemberBankServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_member__bank__pb2.GetBankReportRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_member__bank__pb2.GetBankReportResponse.FromString,
                 _registered_method=True)
+        self.ConfirmClaim = channel.unary_unary(
+                '/interbank.v1.MemberBankService/ConfirmClaim',
+                request_serializer=interbank_dot_v1_dot_member__bank__pb2.ConfirmClaimRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_member__bank__pb2.ConfirmClaimResponse.FromString,
+                _registered_method=True)
         self.ListBankPayments = channel.unary_unary(
                 '/interbank.v1.MemberBankService/ListBankPayments',
                 request_serializer=interbank_dot_v1_dot_member__bank__pb2.ListBankPaymentsRequest.SerializeToString,
@@ -80,6 +85,21 @@ class MemberBankServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ConfirmClaim(self, request, context):
+        """Confirms that another bank has paid the calling bank's claim of a closed window, and clears that debt in the
+        ledgers of both banks. This cannot be undone. If the claim is already settled, the call changes nothing.
+
+        Errors:
+
+        - `NOT_FOUND`: the window does not exist yet, or it contains no debt between the two banks.
+        - `FAILED_PRECONDITION`: the window is still open, the calling bank is the debtor, or the two banks have an
+        unsettled debt in an earlier window.
+        - `UNAVAILABLE`: the node of one of the two banks is unavailable. Repeat the request.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListBankPayments(self, request, context):
         """Returns a page of the transactions in which the bank took part, newest first. A transaction between other
         banks is treated exactly like one that does not exist.
@@ -105,6 +125,11 @@ def add_MemberBankServiceServicer_to_server(servicer, server):
                     servicer.GetBankReport,
                     request_deserializer=interbank_dot_v1_dot_member__bank__pb2.GetBankReportRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_member__bank__pb2.GetBankReportResponse.SerializeToString,
+            ),
+            'ConfirmClaim': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConfirmClaim,
+                    request_deserializer=interbank_dot_v1_dot_member__bank__pb2.ConfirmClaimRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_member__bank__pb2.ConfirmClaimResponse.SerializeToString,
             ),
             'ListBankPayments': grpc.unary_unary_rpc_method_handler(
                     servicer.ListBankPayments,
@@ -171,6 +196,33 @@ class MemberBankService(object):
             '/interbank.v1.MemberBankService/GetBankReport',
             interbank_dot_v1_dot_member__bank__pb2.GetBankReportRequest.SerializeToString,
             interbank_dot_v1_dot_member__bank__pb2.GetBankReportResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ConfirmClaim(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.MemberBankService/ConfirmClaim',
+            interbank_dot_v1_dot_member__bank__pb2.ConfirmClaimRequest.SerializeToString,
+            interbank_dot_v1_dot_member__bank__pb2.ConfirmClaimResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -60,6 +60,22 @@ _MemberBankServiceGetBankReportType = typing_extensions.TypeVar(
     ],
 )
 
+_MemberBankServiceConfirmClaimType = typing_extensions.TypeVar(
+    '_MemberBankServiceConfirmClaimType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.ConfirmClaimRequest,
+        interbank.v1.member_bank_pb2.ConfirmClaimResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.ConfirmClaimRequest,
+        interbank.v1.member_bank_pb2.ConfirmClaimResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.ConfirmClaimRequest,
+        interbank.v1.member_bank_pb2.ConfirmClaimResponse,
+    ],
+)
+
 _MemberBankServiceListBankPaymentsType = typing_extensions.TypeVar(
     '_MemberBankServiceListBankPaymentsType',
     grpc.UnaryUnaryMultiCallable[
@@ -76,7 +92,7 @@ _MemberBankServiceListBankPaymentsType = typing_extensions.TypeVar(
     ],
 )
 
-class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType, _MemberBankServiceGetBankReportType, _MemberBankServiceListBankPaymentsType]):
+class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType, _MemberBankServiceGetBankReportType, _MemberBankServiceConfirmClaimType, _MemberBankServiceListBankPaymentsType]):
     """Serves a member bank with what concerns that bank alone. The gateway serves it.
 
     The caller's certificate identifies the bank, so no request names it. Every call fails with `PERMISSION_DENIED`
@@ -95,6 +111,10 @@ class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType, 
             interbank.v1.member_bank_pb2.GetBankReportResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
+            interbank.v1.member_bank_pb2.ConfirmClaimRequest,
+            interbank.v1.member_bank_pb2.ConfirmClaimResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
             interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
             interbank.v1.member_bank_pb2.ListBankPaymentsResponse,
         ],
@@ -111,6 +131,10 @@ class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType, 
             interbank.v1.member_bank_pb2.GetBankReportResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.member_bank_pb2.ConfirmClaimRequest,
+            interbank.v1.member_bank_pb2.ConfirmClaimResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
             interbank.v1.member_bank_pb2.ListBankPaymentsResponse,
         ],
@@ -124,6 +148,18 @@ class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType, 
     GetBankReport: _MemberBankServiceGetBankReportType
     """Returns the bank's part of a settlement window. The totals of a closed window never change. The call fails
     with `NOT_FOUND` if the window does not exist yet.
+    """
+
+    ConfirmClaim: _MemberBankServiceConfirmClaimType
+    """Confirms that another bank has paid the calling bank's claim of a closed window, and clears that debt in the
+    ledgers of both banks. This cannot be undone. If the claim is already settled, the call changes nothing.
+
+    Errors:
+
+    - `NOT_FOUND`: the window does not exist yet, or it contains no debt between the two banks.
+    - `FAILED_PRECONDITION`: the window is still open, the calling bank is the debtor, or the two banks have an
+      unsettled debt in an earlier window.
+    - `UNAVAILABLE`: the node of one of the two banks is unavailable. Repeat the request.
     """
 
     ListBankPayments: _MemberBankServiceListBankPaymentsType
@@ -144,6 +180,10 @@ MemberBankServiceAsyncStub: typing_extensions.TypeAlias = MemberBankServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.member_bank_pb2.GetBankReportRequest,
         interbank.v1.member_bank_pb2.GetBankReportResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.ConfirmClaimRequest,
+        interbank.v1.member_bank_pb2.ConfirmClaimResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
@@ -177,6 +217,23 @@ class MemberBankServiceServicer(metaclass=abc.ABCMeta):
     ) -> typing.Union[interbank.v1.member_bank_pb2.GetBankReportResponse, collections.abc.Awaitable[interbank.v1.member_bank_pb2.GetBankReportResponse]]:
         """Returns the bank's part of a settlement window. The totals of a closed window never change. The call fails
         with `NOT_FOUND` if the window does not exist yet.
+        """
+
+    @abc.abstractmethod
+    def ConfirmClaim(
+        self,
+        request: interbank.v1.member_bank_pb2.ConfirmClaimRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.member_bank_pb2.ConfirmClaimResponse, collections.abc.Awaitable[interbank.v1.member_bank_pb2.ConfirmClaimResponse]]:
+        """Confirms that another bank has paid the calling bank's claim of a closed window, and clears that debt in the
+        ledgers of both banks. This cannot be undone. If the claim is already settled, the call changes nothing.
+
+        Errors:
+
+        - `NOT_FOUND`: the window does not exist yet, or it contains no debt between the two banks.
+        - `FAILED_PRECONDITION`: the window is still open, the calling bank is the debtor, or the two banks have an
+          unsettled debt in an earlier window.
+        - `UNAVAILABLE`: the node of one of the two banks is unavailable. Repeat the request.
         """
 
     @abc.abstractmethod

@@ -24,9 +24,10 @@ _sym_db = _symbol_database.Default()
 
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
+from interbank.v1 import operator_pb2 as interbank_dot_v1_dot_operator__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dinterbank/v1/settlement.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\"\xf8\x03\n\x06Window\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12(\n\x05state\x18\x02 \x01(\x0e\x32\x19.interbank.v1.WindowState\x12\x16\n\x0e\x61\x66ter_sequence\x18\x03 \x01(\x04\x12\x16\n\x0euntil_sequence\x18\x04 \x01(\x04\x12-\n\topened_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12-\n\tclosed_at\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\tclosed_by\x18\x07 \x01(\t\x12.\n\nsettled_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\nsettled_by\x18\t \x01(\t\x12\x11\n\treference\x18\n \x01(\t\x12\x14\n\x0cis_recovered\x18\x0b \x01(\x08\x12\x11\n\ttransfers\x18\x0c \x01(\x04\x12+\n\x05\x62\x61nks\x18\r \x03(\x0b\x32\x1c.interbank.v1.WindowPosition\x12!\n\x05\x64\x65\x62ts\x18\x0e \x03(\x0b\x32\x12.interbank.v1.Debt\x12)\n\rsettled_debts\x18\x14 \x03(\x0b\x32\x12.interbank.v1.Debt\x12\x18\n\x10needs_settlement\x18\x15 \x01(\x08\"\xb9\x01\n\x0eWindowPosition\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x10\n\x08\x63urrency\x18\x02 \x01(\t\x12\x11\n\tout_count\x18\x03 \x01(\x04\x12\x11\n\tout_minor\x18\x04 \x01(\t\x12\x10\n\x08in_count\x18\x05 \x01(\x04\x12\x10\n\x08in_minor\x18\x06 \x01(\t\x12\x14\n\x0cwithin_count\x18\x07 \x01(\x04\x12\x14\n\x0cwithin_minor\x18\x08 \x01(\t\x12\x11\n\tnet_minor\x18\t \x01(\t\"_\n\x04\x44\x65\x62t\x12\x0e\n\x06\x64\x65\x62tor\x18\x01 \x01(\t\x12\x10\n\x08\x63reditor\x18\x02 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x03 \x01(\t\x12\x10\n\x08\x63urrency\x18\x04 \x01(\t\x12\r\n\x05\x65rror\x18\x05 \x01(\t\"7\n\x12ListWindowsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\r\x12\x0e\n\x06\x62\x65\x66ore\x18\x02 \x01(\x04\"<\n\x13ListWindowsResponse\x12%\n\x07windows\x18\x01 \x03(\x0b\x32\x14.interbank.v1.Window\"<\n\x10GetWindowRequest\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x18\n\x10include_balances\x18\x02 \x01(\x08\"h\n\x11GetWindowResponse\x12$\n\x06window\x18\x01 \x01(\x0b\x32\x14.interbank.v1.Window\x12-\n\x08\x62\x61lances\x18\x02 \x03(\x0b\x32\x1b.interbank.v1.WindowBalance\"y\n\rWindowBalance\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x10\n\x08\x63urrency\x18\x02 \x01(\t\x12\x16\n\x0e\x64\x65posits_minor\x18\x03 \x01(\t\x12\x19\n\x11withdrawals_minor\x18\x04 \x01(\t\x12\x15\n\rclosing_minor\x18\x05 \x01(\t\"W\n\x19ListWindowAccountsRequest\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x12\n\npage_token\x18\x02 \x01(\t\x12\x16\n\x0emerchants_only\x18\x03 \x01(\x08\"v\n\x1aListWindowAccountsResponse\x12-\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x1b.interbank.v1.WindowAccount\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x10\n\x08\x63urrency\x18\x03 \x01(\t\"\x9d\x02\n\rWindowAccount\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\x15\n\rmerchant_name\x18\x02 \x01(\t\x12\x15\n\ropening_minor\x18\x03 \x01(\t\x12\x10\n\x08in_minor\x18\x04 \x01(\t\x12\x11\n\tout_minor\x18\x05 \x01(\t\x12\x15\n\rclosing_minor\x18\x06 \x01(\t\x12\x16\n\x0ehas_own_ledger\x18\x07 \x01(\x08\x12\x17\n\x0fis_bank_retired\x18\x08 \x01(\x08\x12\x15\n\rrefunds_minor\x18\t \x01(\t\x12\x19\n\x11withdrawals_minor\x18\n \x01(\t\x12\x1a\n\x0c\x64isplay_name\x18\x0b \x01(\tB\x04\xb0\xbb\x18\x01\x12\x12\n\nis_cashier\x18\x0c \x01(\x08\"3\n\x12\x43loseWindowRequest\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\"M\n\x13\x43loseWindowResponse\x12$\n\x06window\x18\x01 \x01(\x0b\x32\x14.interbank.v1.Window\x12\x10\n\x08replayed\x18\x02 \x01(\x08\"G\n\x13SettleWindowRequest\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\x12\x11\n\treference\x18\x03 \x01(\t\"u\n\x14SettleWindowResponse\x12$\n\x06window\x18\x01 \x01(\x0b\x32\x14.interbank.v1.Window\x12\x10\n\x08replayed\x18\x02 \x01(\x08\x12%\n\tremaining\x18\x03 \x03(\x0b\x32\x12.interbank.v1.Debt*u\n\x0bWindowState\x12\x1c\n\x18WINDOW_STATE_UNSPECIFIED\x10\x00\x12\x15\n\x11WINDOW_STATE_OPEN\x10\x01\x12\x17\n\x13WINDOW_STATE_CLOSED\x10\x02\x12\x18\n\x14WINDOW_STATE_SETTLED\x10\x03\x32\xa1\x04\n\x11SettlementService\x12\x64\n\x0bListWindows\x12 .interbank.v1.ListWindowsRequest\x1a!.interbank.v1.ListWindowsResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12^\n\tGetWindow\x12\x1e.interbank.v1.GetWindowRequest\x1a\x1f.interbank.v1.GetWindowResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12y\n\x12ListWindowAccounts\x12\'.interbank.v1.ListWindowAccountsRequest\x1a(.interbank.v1.ListWindowAccountsResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12\x63\n\x0b\x43loseWindow\x12 .interbank.v1.CloseWindowRequest\x1a!.interbank.v1.CloseWindowResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x12\x66\n\x0cSettleWindow\x12!.interbank.v1.SettleWindowRequest\x1a\".interbank.v1.SettleWindowResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dinterbank/v1/settlement.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x1binterbank/v1/operator.proto\"\xab\x04\n\x06Window\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12(\n\x05state\x18\x02 \x01(\x0e\x32\x19.interbank.v1.WindowState\x12\x16\n\x0e\x61\x66ter_sequence\x18\x03 \x01(\x04\x12\x16\n\x0euntil_sequence\x18\x04 \x01(\x04\x12-\n\topened_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12-\n\tclosed_at\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\tclosed_by\x18\x07 \x01(\t\x12.\n\nsettled_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\nsettled_by\x18\t \x01(\t\x12\x11\n\treference\x18\n \x01(\t\x12\x14\n\x0cis_recovered\x18\x0b \x01(\x08\x12\x11\n\ttransfers\x18\x0c \x01(\x04\x12+\n\x05\x62\x61nks\x18\r \x03(\x0b\x32\x1c.interbank.v1.WindowPosition\x12!\n\x05\x64\x65\x62ts\x18\x0e \x03(\x0b\x32\x12.interbank.v1.Debt\x12)\n\rsettled_debts\x18\x14 \x03(\x0b\x32\x12.interbank.v1.Debt\x12\x18\n\x10needs_settlement\x18\x15 \x01(\x08\x12\x31\n\x0bsettlements\x18\x16 \x03(\x0b\x32\x1c.interbank.v1.DebtSettlement\"\xa1\x01\n\x0e\x44\x65\x62tSettlement\x12\x0e\n\x06\x64\x65\x62tor\x18\x01 \x01(\t\x12\x10\n\x08\x63reditor\x18\x02 \x01(\t\x12\x11\n\treference\x18\x03 \x01(\t\x12.\n\nsettled_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\nsettled_by\x18\x05 \x01(\t\x12\x16\n\x0etransaction_id\x18\x06 \x01(\t\"\xb9\x01\n\x0eWindowPosition\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x10\n\x08\x63urrency\x18\x02 \x01(\t\x12\x11\n\tout_count\x18\x03 \x01(\x04\x12\x11\n\tout_minor\x18\x04 \x01(\t\x12\x10\n\x08in_count\x18\x05 \x01(\x04\x12\x10\n\x08in_minor\x18\x06 \x01(\t\x12\x14\n\x0cwithin_count\x18\x07 \x01(\x04\x12\x14\n\x0cwithin_minor\x18\x08 \x01(\t\x12\x11\n\tnet_minor\x18\t \x01(\t\"_\n\x04\x44\x65\x62t\x12\x0e\n\x06\x64\x65\x62tor\x18\x01 \x01(\t\x12\x10\n\x08\x63reditor\x18\x02 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x03 \x01(\t\x12\x10\n\x08\x63urrency\x18\x04 \x01(\t\x12\r\n\x05\x65rror\x18\x05 \x01(\t\"7\n\x12ListWindowsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\r\x12\x0e\n\x06\x62\x65\x66ore\x18\x02 \x01(\x04\"<\n\x13ListWindowsResponse\x12%\n\x07windows\x18\x01 \x03(\x0b\x32\x14.interbank.v1.Window\"<\n\x10GetWindowRequest\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x18\n\x10include_balances\x18\x02 \x01(\x08\"h\n\x11GetWindowResponse\x12$\n\x06window\x18\x01 \x01(\x0b\x32\x14.interbank.v1.Window\x12-\n\x08\x62\x61lances\x18\x02 \x03(\x0b\x32\x1b.interbank.v1.WindowBalance\"y\n\rWindowBalance\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x10\n\x08\x63urrency\x18\x02 \x01(\t\x12\x16\n\x0e\x64\x65posits_minor\x18\x03 \x01(\t\x12\x19\n\x11withdrawals_minor\x18\x04 \x01(\t\x12\x15\n\rclosing_minor\x18\x05 \x01(\t\"W\n\x19ListWindowAccountsRequest\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x12\n\npage_token\x18\x02 \x01(\t\x12\x16\n\x0emerchants_only\x18\x03 \x01(\x08\"v\n\x1aListWindowAccountsResponse\x12-\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x1b.interbank.v1.WindowAccount\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x10\n\x08\x63urrency\x18\x03 \x01(\t\"\x9d\x02\n\rWindowAccount\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\x15\n\rmerchant_name\x18\x02 \x01(\t\x12\x15\n\ropening_minor\x18\x03 \x01(\t\x12\x10\n\x08in_minor\x18\x04 \x01(\t\x12\x11\n\tout_minor\x18\x05 \x01(\t\x12\x15\n\rclosing_minor\x18\x06 \x01(\t\x12\x16\n\x0ehas_own_ledger\x18\x07 \x01(\x08\x12\x17\n\x0fis_bank_retired\x18\x08 \x01(\x08\x12\x15\n\rrefunds_minor\x18\t \x01(\t\x12\x19\n\x11withdrawals_minor\x18\n \x01(\t\x12\x1a\n\x0c\x64isplay_name\x18\x0b \x01(\tB\x04\xb0\xbb\x18\x01\x12\x12\n\nis_cashier\x18\x0c \x01(\x08\"3\n\x12\x43loseWindowRequest\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\"M\n\x13\x43loseWindowResponse\x12$\n\x06window\x18\x01 \x01(\x0b\x32\x14.interbank.v1.Window\x12\x10\n\x08replayed\x18\x02 \x01(\x08\"G\n\x13SettleWindowRequest\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\x12\x11\n\treference\x18\x03 \x01(\t\"u\n\x14SettleWindowResponse\x12$\n\x06window\x18\x01 \x01(\x0b\x32\x14.interbank.v1.Window\x12\x10\n\x08replayed\x18\x02 \x01(\x08\x12%\n\tremaining\x18\x03 \x03(\x0b\x32\x12.interbank.v1.Debt\"g\n\x11SettleDebtRequest\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\x12\x11\n\treference\x18\x03 \x01(\t\x12\x0e\n\x06\x64\x65\x62tor\x18\x04 \x01(\t\x12\x10\n\x08\x63reditor\x18\x05 \x01(\t\"L\n\x12SettleDebtResponse\x12$\n\x06window\x18\x01 \x01(\x0b\x32\x14.interbank.v1.Window\x12\x10\n\x08replayed\x18\x02 \x01(\x08\"\x15\n\x13GetPositionsRequest\"\xf4\x01\n\x14GetPositionsResponse\x12\x44\n\tpositions\x18\x01 \x03(\x0b\x32\x31.interbank.v1.GetPositionsResponse.PositionsEntry\x12/\n\nopen_debts\x18\x02 \x03(\x0b\x32\x1b.interbank.v1.UnsettledDebt\x12\x17\n\x0fopen_debt_count\x18\x03 \x01(\x04\x1aL\n\x0ePositionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12)\n\x05value\x18\x02 \x01(\x0b\x32\x1a.interbank.v1.BankPosition:\x02\x38\x01\"\x84\x01\n\rUnsettledDebt\x12\x0e\n\x06window\x18\x01 \x01(\x04\x12 \n\x04\x64\x65\x62t\x18\x02 \x01(\x0b\x32\x12.interbank.v1.Debt\x12-\n\tclosed_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\nis_overdue\x18\x04 \x01(\x08*u\n\x0bWindowState\x12\x1c\n\x18WINDOW_STATE_UNSPECIFIED\x10\x00\x12\x15\n\x11WINDOW_STATE_OPEN\x10\x01\x12\x17\n\x13WINDOW_STATE_CLOSED\x10\x02\x12\x18\n\x14WINDOW_STATE_SETTLED\x10\x03\x32\xec\x05\n\x11SettlementService\x12\x64\n\x0bListWindows\x12 .interbank.v1.ListWindowsRequest\x1a!.interbank.v1.ListWindowsResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12^\n\tGetWindow\x12\x1e.interbank.v1.GetWindowRequest\x1a\x1f.interbank.v1.GetWindowResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12y\n\x12ListWindowAccounts\x12\'.interbank.v1.ListWindowAccountsRequest\x1a(.interbank.v1.ListWindowAccountsResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12\x63\n\x0b\x43loseWindow\x12 .interbank.v1.CloseWindowRequest\x1a!.interbank.v1.CloseWindowResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x12\x66\n\x0cSettleWindow\x12!.interbank.v1.SettleWindowRequest\x1a\".interbank.v1.SettleWindowResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x12`\n\nSettleDebt\x12\x1f.interbank.v1.SettleDebtRequest\x1a .interbank.v1.SettleDebtResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x12g\n\x0cGetPositions\x12!.interbank.v1.GetPositionsRequest\x1a\".interbank.v1.GetPositionsResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,6 +37,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._serialized_options = b'\n\014interbank.v1Z\030interbank/v1;interbankv1'
   _globals['_WINDOWACCOUNT'].fields_by_name['display_name']._loaded_options = None
   _globals['_WINDOWACCOUNT'].fields_by_name['display_name']._serialized_options = b'\260\273\030\001'
+  _globals['_GETPOSITIONSRESPONSE_POSITIONSENTRY']._loaded_options = None
+  _globals['_GETPOSITIONSRESPONSE_POSITIONSENTRY']._serialized_options = b'8\001'
   _globals['_SETTLEMENTSERVICE'].methods_by_name['ListWindows']._loaded_options = None
   _globals['_SETTLEMENTSERVICE'].methods_by_name['ListWindows']._serialized_options = b'\220\002\001\252\273\030\t\n\001\002\032\004\n\002\002\003'
   _globals['_SETTLEMENTSERVICE'].methods_by_name['GetWindow']._loaded_options = None
@@ -46,38 +49,56 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SETTLEMENTSERVICE'].methods_by_name['CloseWindow']._serialized_options = b'\220\002\002\252\273\030\010\n\001\002\032\003\n\001\002'
   _globals['_SETTLEMENTSERVICE'].methods_by_name['SettleWindow']._loaded_options = None
   _globals['_SETTLEMENTSERVICE'].methods_by_name['SettleWindow']._serialized_options = b'\220\002\002\252\273\030\010\n\001\002\032\003\n\001\002'
-  _globals['_WINDOWSTATE']._serialized_start=2130
-  _globals['_WINDOWSTATE']._serialized_end=2247
-  _globals['_WINDOW']._serialized_start=108
-  _globals['_WINDOW']._serialized_end=612
-  _globals['_WINDOWPOSITION']._serialized_start=615
-  _globals['_WINDOWPOSITION']._serialized_end=800
-  _globals['_DEBT']._serialized_start=802
-  _globals['_DEBT']._serialized_end=897
-  _globals['_LISTWINDOWSREQUEST']._serialized_start=899
-  _globals['_LISTWINDOWSREQUEST']._serialized_end=954
-  _globals['_LISTWINDOWSRESPONSE']._serialized_start=956
-  _globals['_LISTWINDOWSRESPONSE']._serialized_end=1016
-  _globals['_GETWINDOWREQUEST']._serialized_start=1018
-  _globals['_GETWINDOWREQUEST']._serialized_end=1078
-  _globals['_GETWINDOWRESPONSE']._serialized_start=1080
-  _globals['_GETWINDOWRESPONSE']._serialized_end=1184
-  _globals['_WINDOWBALANCE']._serialized_start=1186
-  _globals['_WINDOWBALANCE']._serialized_end=1307
-  _globals['_LISTWINDOWACCOUNTSREQUEST']._serialized_start=1309
-  _globals['_LISTWINDOWACCOUNTSREQUEST']._serialized_end=1396
-  _globals['_LISTWINDOWACCOUNTSRESPONSE']._serialized_start=1398
-  _globals['_LISTWINDOWACCOUNTSRESPONSE']._serialized_end=1516
-  _globals['_WINDOWACCOUNT']._serialized_start=1519
-  _globals['_WINDOWACCOUNT']._serialized_end=1804
-  _globals['_CLOSEWINDOWREQUEST']._serialized_start=1806
-  _globals['_CLOSEWINDOWREQUEST']._serialized_end=1857
-  _globals['_CLOSEWINDOWRESPONSE']._serialized_start=1859
-  _globals['_CLOSEWINDOWRESPONSE']._serialized_end=1936
-  _globals['_SETTLEWINDOWREQUEST']._serialized_start=1938
-  _globals['_SETTLEWINDOWREQUEST']._serialized_end=2009
-  _globals['_SETTLEWINDOWRESPONSE']._serialized_start=2011
-  _globals['_SETTLEWINDOWRESPONSE']._serialized_end=2128
-  _globals['_SETTLEMENTSERVICE']._serialized_start=2250
-  _globals['_SETTLEMENTSERVICE']._serialized_end=2795
+  _globals['_SETTLEMENTSERVICE'].methods_by_name['SettleDebt']._loaded_options = None
+  _globals['_SETTLEMENTSERVICE'].methods_by_name['SettleDebt']._serialized_options = b'\220\002\002\252\273\030\010\n\001\002\032\003\n\001\002'
+  _globals['_SETTLEMENTSERVICE'].methods_by_name['GetPositions']._loaded_options = None
+  _globals['_SETTLEMENTSERVICE'].methods_by_name['GetPositions']._serialized_options = b'\220\002\001\252\273\030\t\n\001\002\032\004\n\002\002\003'
+  _globals['_WINDOWSTATE']._serialized_start=2962
+  _globals['_WINDOWSTATE']._serialized_end=3079
+  _globals['_WINDOW']._serialized_start=137
+  _globals['_WINDOW']._serialized_end=692
+  _globals['_DEBTSETTLEMENT']._serialized_start=695
+  _globals['_DEBTSETTLEMENT']._serialized_end=856
+  _globals['_WINDOWPOSITION']._serialized_start=859
+  _globals['_WINDOWPOSITION']._serialized_end=1044
+  _globals['_DEBT']._serialized_start=1046
+  _globals['_DEBT']._serialized_end=1141
+  _globals['_LISTWINDOWSREQUEST']._serialized_start=1143
+  _globals['_LISTWINDOWSREQUEST']._serialized_end=1198
+  _globals['_LISTWINDOWSRESPONSE']._serialized_start=1200
+  _globals['_LISTWINDOWSRESPONSE']._serialized_end=1260
+  _globals['_GETWINDOWREQUEST']._serialized_start=1262
+  _globals['_GETWINDOWREQUEST']._serialized_end=1322
+  _globals['_GETWINDOWRESPONSE']._serialized_start=1324
+  _globals['_GETWINDOWRESPONSE']._serialized_end=1428
+  _globals['_WINDOWBALANCE']._serialized_start=1430
+  _globals['_WINDOWBALANCE']._serialized_end=1551
+  _globals['_LISTWINDOWACCOUNTSREQUEST']._serialized_start=1553
+  _globals['_LISTWINDOWACCOUNTSREQUEST']._serialized_end=1640
+  _globals['_LISTWINDOWACCOUNTSRESPONSE']._serialized_start=1642
+  _globals['_LISTWINDOWACCOUNTSRESPONSE']._serialized_end=1760
+  _globals['_WINDOWACCOUNT']._serialized_start=1763
+  _globals['_WINDOWACCOUNT']._serialized_end=2048
+  _globals['_CLOSEWINDOWREQUEST']._serialized_start=2050
+  _globals['_CLOSEWINDOWREQUEST']._serialized_end=2101
+  _globals['_CLOSEWINDOWRESPONSE']._serialized_start=2103
+  _globals['_CLOSEWINDOWRESPONSE']._serialized_end=2180
+  _globals['_SETTLEWINDOWREQUEST']._serialized_start=2182
+  _globals['_SETTLEWINDOWREQUEST']._serialized_end=2253
+  _globals['_SETTLEWINDOWRESPONSE']._serialized_start=2255
+  _globals['_SETTLEWINDOWRESPONSE']._serialized_end=2372
+  _globals['_SETTLEDEBTREQUEST']._serialized_start=2374
+  _globals['_SETTLEDEBTREQUEST']._serialized_end=2477
+  _globals['_SETTLEDEBTRESPONSE']._serialized_start=2479
+  _globals['_SETTLEDEBTRESPONSE']._serialized_end=2555
+  _globals['_GETPOSITIONSREQUEST']._serialized_start=2557
+  _globals['_GETPOSITIONSREQUEST']._serialized_end=2578
+  _globals['_GETPOSITIONSRESPONSE']._serialized_start=2581
+  _globals['_GETPOSITIONSRESPONSE']._serialized_end=2825
+  _globals['_GETPOSITIONSRESPONSE_POSITIONSENTRY']._serialized_start=2749
+  _globals['_GETPOSITIONSRESPONSE_POSITIONSENTRY']._serialized_end=2825
+  _globals['_UNSETTLEDDEBT']._serialized_start=2828
+  _globals['_UNSETTLEDDEBT']._serialized_end=2960
+  _globals['_SETTLEMENTSERVICE']._serialized_start=3082
+  _globals['_SETTLEMENTSERVICE']._serialized_end=3830
 # @@protoc_insertion_point(module_scope)

@@ -4,8 +4,9 @@ isort:skip_file
 The API for settlement windows, through which the banks pay each other what they owe.
 
 A settlement window is a consecutive range of the gateway's decisions. Exactly one window is open at any time,
-and it receives every new decision. Closing a window fixes the net debts between the banks. After the banks have
-paid those debts outside the cluster, an operator marks the window as settled.
+and it receives every new decision. Closing a window fixes the net debts between the banks. The banks pay those
+debts outside the cluster. An operator or the creditor then confirms each debt, and the window is settled once
+all its debts are confirmed.
 
 Totals in this API are decimal strings in minor units (paise for INR), because they can exceed 64 bits.
 """
@@ -17,6 +18,7 @@ import google.protobuf.internal.containers
 import google.protobuf.internal.enum_type_wrapper
 import google.protobuf.message
 import google.protobuf.timestamp_pb2
+import interbank.v1.operator_pb2
 import sys
 import typing
 
@@ -39,7 +41,7 @@ class _WindowStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._En
     WINDOW_STATE_CLOSED: _WindowState.ValueType  # 2
     """The window receives no more decisions, and its debts, if any, are fixed but have not all been settled."""
     WINDOW_STATE_SETTLED: _WindowState.ValueType  # 3
-    """An operator has confirmed that all of the window's debts were paid."""
+    """Each of the window's debts has been confirmed as paid, by an operator or by its creditor."""
 
 class WindowState(_WindowState, metaclass=_WindowStateEnumTypeWrapper):
     """The state of a settlement window. A window is first open, then closed, and finally settled if it has debts."""
@@ -50,7 +52,7 @@ WINDOW_STATE_OPEN: WindowState.ValueType  # 1
 WINDOW_STATE_CLOSED: WindowState.ValueType  # 2
 """The window receives no more decisions, and its debts, if any, are fixed but have not all been settled."""
 WINDOW_STATE_SETTLED: WindowState.ValueType  # 3
-"""An operator has confirmed that all of the window's debts were paid."""
+"""Each of the window's debts has been confirmed as paid, by an operator or by its creditor."""
 Global___WindowState: typing_extensions.TypeAlias = WindowState
 
 @typing.final
@@ -75,6 +77,7 @@ class Window(google.protobuf.message.Message):
     DEBTS_FIELD_NUMBER: builtins.int
     SETTLED_DEBTS_FIELD_NUMBER: builtins.int
     NEEDS_SETTLEMENT_FIELD_NUMBER: builtins.int
+    SETTLEMENTS_FIELD_NUMBER: builtins.int
     number: builtins.int
     """The number of the window. Windows are numbered consecutively, starting at 1."""
     state: Global___WindowState.ValueType
@@ -92,10 +95,10 @@ class Window(google.protobuf.message.Message):
     the window is open.
     """
     settled_by: builtins.str
-    """The name of the operator who settled the window. It is empty until the window is settled."""
+    """The name of the operator or of the bank that confirmed the last debt. It is empty until the window is settled."""
     reference: builtins.str
-    """The operator's reference to the transfers that paid the debts outside the cluster. It is empty until the
-    window is settled.
+    """A summary of the references in `settlements`: the different ones, separated by semicolons, and shortened to
+    140 characters. It is empty until the window is settled.
     """
     is_recovered: builtins.bool
     """True if this window is a substitute for windows that were lost with the gateway's database. It contains only
@@ -137,6 +140,10 @@ class Window(google.protobuf.message.Message):
         example while one bank is unavailable.
         """
 
+    @property
+    def settlements(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___DebtSettlement]:
+        """The confirmations of the `settled_debts`, oldest first. A window that `is_recovered` may lack some."""
+
     def __init__(
         self,
         *,
@@ -156,11 +163,53 @@ class Window(google.protobuf.message.Message):
         debts: collections.abc.Iterable[Global___Debt] | None = ...,
         settled_debts: collections.abc.Iterable[Global___Debt] | None = ...,
         needs_settlement: builtins.bool = ...,
+        settlements: collections.abc.Iterable[Global___DebtSettlement] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["closed_at", b"closed_at", "opened_at", b"opened_at", "settled_at", b"settled_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["after_sequence", b"after_sequence", "banks", b"banks", "closed_at", b"closed_at", "closed_by", b"closed_by", "debts", b"debts", "is_recovered", b"is_recovered", "needs_settlement", b"needs_settlement", "number", b"number", "opened_at", b"opened_at", "reference", b"reference", "settled_at", b"settled_at", "settled_by", b"settled_by", "settled_debts", b"settled_debts", "state", b"state", "transfers", b"transfers", "until_sequence", b"until_sequence"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["after_sequence", b"after_sequence", "banks", b"banks", "closed_at", b"closed_at", "closed_by", b"closed_by", "debts", b"debts", "is_recovered", b"is_recovered", "needs_settlement", b"needs_settlement", "number", b"number", "opened_at", b"opened_at", "reference", b"reference", "settled_at", b"settled_at", "settled_by", b"settled_by", "settled_debts", b"settled_debts", "settlements", b"settlements", "state", b"state", "transfers", b"transfers", "until_sequence", b"until_sequence"]) -> None: ...
 
 Global___Window: typing_extensions.TypeAlias = Window
+
+@typing.final
+class DebtSettlement(google.protobuf.message.Message):
+    """The confirmation that one debt of a window has been paid."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    DEBTOR_FIELD_NUMBER: builtins.int
+    CREDITOR_FIELD_NUMBER: builtins.int
+    REFERENCE_FIELD_NUMBER: builtins.int
+    SETTLED_AT_FIELD_NUMBER: builtins.int
+    SETTLED_BY_FIELD_NUMBER: builtins.int
+    TRANSACTION_ID_FIELD_NUMBER: builtins.int
+    debtor: builtins.str
+    """The name of the bank that has paid."""
+    creditor: builtins.str
+    """The name of the bank that was paid."""
+    reference: builtins.str
+    """The reference of the transfer that paid the debt. It is empty if a recovery has lost it."""
+    settled_by: builtins.str
+    """The name of the operator who confirmed the debt, or that of the creditor if it did so itself."""
+    transaction_id: builtins.str
+    """The ID of the transaction that cleared the debt in the banks' ledgers."""
+    @property
+    def settled_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """The time at which the debt was settled."""
+
+    def __init__(
+        self,
+        *,
+        debtor: builtins.str = ...,
+        creditor: builtins.str = ...,
+        reference: builtins.str = ...,
+        settled_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        settled_by: builtins.str = ...,
+        transaction_id: builtins.str = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["settled_at", b"settled_at"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["creditor", b"creditor", "debtor", b"debtor", "reference", b"reference", "settled_at", b"settled_at", "settled_by", b"settled_by", "transaction_id", b"transaction_id"]) -> None: ...
+
+Global___DebtSettlement: typing_extensions.TypeAlias = DebtSettlement
 
 @typing.final
 class WindowPosition(google.protobuf.message.Message):
@@ -617,3 +666,163 @@ class SettleWindowResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["remaining", b"remaining", "replayed", b"replayed", "window", b"window"]) -> None: ...
 
 Global___SettleWindowResponse: typing_extensions.TypeAlias = SettleWindowResponse
+
+@typing.final
+class SettleDebtRequest(google.protobuf.message.Message):
+    """The request message of `SettleDebt`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: builtins.int
+    ACTOR_FIELD_NUMBER: builtins.int
+    REFERENCE_FIELD_NUMBER: builtins.int
+    DEBTOR_FIELD_NUMBER: builtins.int
+    CREDITOR_FIELD_NUMBER: builtins.int
+    number: builtins.int
+    """The number of the window in which the debt arose. Required."""
+    actor: builtins.str
+    """The user name of the person who makes this change. It is required with the operator's certificate. In a call
+    with a session token, it is ignored and the token's user is recorded instead.
+    """
+    reference: builtins.str
+    """A reference to the transfer that paid the debt outside the cluster: up to 140 characters on one line. Both
+    banks can read it. Required.
+    """
+    debtor: builtins.str
+    """The name of the bank that has paid. Required."""
+    creditor: builtins.str
+    """The name of the bank that was paid. Required."""
+    def _unary_response(self) -> SettleDebtResponse: ...
+    def __init__(
+        self,
+        *,
+        number: builtins.int = ...,
+        actor: builtins.str = ...,
+        reference: builtins.str = ...,
+        debtor: builtins.str = ...,
+        creditor: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["actor", b"actor", "creditor", b"creditor", "debtor", b"debtor", "number", b"number", "reference", b"reference"]) -> None: ...
+
+Global___SettleDebtRequest: typing_extensions.TypeAlias = SettleDebtRequest
+
+@typing.final
+class SettleDebtResponse(google.protobuf.message.Message):
+    """The response message of `SettleDebt`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    WINDOW_FIELD_NUMBER: builtins.int
+    REPLAYED_FIELD_NUMBER: builtins.int
+    replayed: builtins.bool
+    """True if the debt was already settled, so this call changed nothing."""
+    @property
+    def window(self) -> Global___Window:
+        """The window after the call, including its `banks` and `debts`."""
+
+    def __init__(
+        self,
+        *,
+        window: Global___Window | None = ...,
+        replayed: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["window", b"window"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["replayed", b"replayed", "window", b"window"]) -> None: ...
+
+Global___SettleDebtResponse: typing_extensions.TypeAlias = SettleDebtResponse
+
+@typing.final
+class GetPositionsRequest(google.protobuf.message.Message):
+    """The request message of `GetPositions`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def _unary_response(self) -> GetPositionsResponse: ...
+    def __init__(
+        self,
+    ) -> None: ...
+
+Global___GetPositionsRequest: typing_extensions.TypeAlias = GetPositionsRequest
+
+@typing.final
+class GetPositionsResponse(google.protobuf.message.Message):
+    """The response message of `GetPositions`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class PositionsEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        @property
+        def value(self) -> interbank.v1.operator_pb2.BankPosition: ...
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: interbank.v1.operator_pb2.BankPosition | None = ...,
+        ) -> None: ...
+        def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
+    POSITIONS_FIELD_NUMBER: builtins.int
+    OPEN_DEBTS_FIELD_NUMBER: builtins.int
+    OPEN_DEBT_COUNT_FIELD_NUMBER: builtins.int
+    open_debt_count: builtins.int
+    """The number of all such debts."""
+    @property
+    def positions(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, interbank.v1.operator_pb2.BankPosition]:
+        """The position of each bank of the cluster, by the bank's name."""
+
+    @property
+    def open_debts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___UnsettledDebt]:
+        """The 100 oldest debts of closed windows that have not been settled, oldest first."""
+
+    def __init__(
+        self,
+        *,
+        positions: collections.abc.Mapping[builtins.str, interbank.v1.operator_pb2.BankPosition] | None = ...,
+        open_debts: collections.abc.Iterable[Global___UnsettledDebt] | None = ...,
+        open_debt_count: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["open_debt_count", b"open_debt_count", "open_debts", b"open_debts", "positions", b"positions"]) -> None: ...
+
+Global___GetPositionsResponse: typing_extensions.TypeAlias = GetPositionsResponse
+
+@typing.final
+class UnsettledDebt(google.protobuf.message.Message):
+    """A debt of a closed window that has not been settled."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    WINDOW_FIELD_NUMBER: builtins.int
+    DEBT_FIELD_NUMBER: builtins.int
+    CLOSED_AT_FIELD_NUMBER: builtins.int
+    IS_OVERDUE_FIELD_NUMBER: builtins.int
+    window: builtins.int
+    """The number of the window in which the debt arose."""
+    is_overdue: builtins.bool
+    """True if the window was closed at least a week ago."""
+    @property
+    def debt(self) -> Global___Debt:
+        """The two banks and the amount."""
+
+    @property
+    def closed_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """The time at which the window was closed."""
+
+    def __init__(
+        self,
+        *,
+        window: builtins.int = ...,
+        debt: Global___Debt | None = ...,
+        closed_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        is_overdue: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["closed_at", b"closed_at", "debt", b"debt"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["closed_at", b"closed_at", "debt", b"debt", "is_overdue", b"is_overdue", "window", b"window"]) -> None: ...
+
+Global___UnsettledDebt: typing_extensions.TypeAlias = UnsettledDebt

@@ -60,6 +60,16 @@ class SettlementServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_settlement__pb2.SettleWindowRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_settlement__pb2.SettleWindowResponse.FromString,
                 _registered_method=True)
+        self.SettleDebt = channel.unary_unary(
+                '/interbank.v1.SettlementService/SettleDebt',
+                request_serializer=interbank_dot_v1_dot_settlement__pb2.SettleDebtRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_settlement__pb2.SettleDebtResponse.FromString,
+                _registered_method=True)
+        self.GetPositions = channel.unary_unary(
+                '/interbank.v1.SettlementService/GetPositions',
+                request_serializer=interbank_dot_v1_dot_settlement__pb2.GetPositionsRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_settlement__pb2.GetPositionsResponse.FromString,
+                _registered_method=True)
 
 
 class SettlementServiceServicer(object):
@@ -126,6 +136,29 @@ class SettlementServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SettleDebt(self, request, context):
+        """Confirms that one debt of a closed window has been paid outside the cluster, and clears it in the ledgers of
+        both banks. If the debt is already settled, the call changes nothing, and the debt keeps its first reference.
+
+        Errors:
+
+        - `NOT_FOUND`: the window does not exist yet, or it contains no debt between these banks.
+        - `FAILED_PRECONDITION`: the window is still open, the debt has the opposite direction, the same two banks have
+        an unsettled debt in an earlier window, or the change is waiting for a second operator.
+        - `UNAVAILABLE`: one of the two banks is unavailable. Repeat the request.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetPositions(self, request, context):
+        """Returns each bank's position and the use of its cap, and the debts that are still open. It works even if the
+        banks are unavailable.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_SettlementServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -153,6 +186,16 @@ def add_SettlementServiceServicer_to_server(servicer, server):
                     servicer.SettleWindow,
                     request_deserializer=interbank_dot_v1_dot_settlement__pb2.SettleWindowRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_settlement__pb2.SettleWindowResponse.SerializeToString,
+            ),
+            'SettleDebt': grpc.unary_unary_rpc_method_handler(
+                    servicer.SettleDebt,
+                    request_deserializer=interbank_dot_v1_dot_settlement__pb2.SettleDebtRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_settlement__pb2.SettleDebtResponse.SerializeToString,
+            ),
+            'GetPositions': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetPositions,
+                    request_deserializer=interbank_dot_v1_dot_settlement__pb2.GetPositionsRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_settlement__pb2.GetPositionsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -291,6 +334,60 @@ class SettlementService(object):
             '/interbank.v1.SettlementService/SettleWindow',
             interbank_dot_v1_dot_settlement__pb2.SettleWindowRequest.SerializeToString,
             interbank_dot_v1_dot_settlement__pb2.SettleWindowResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SettleDebt(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.SettlementService/SettleDebt',
+            interbank_dot_v1_dot_settlement__pb2.SettleDebtRequest.SerializeToString,
+            interbank_dot_v1_dot_settlement__pb2.SettleDebtResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetPositions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.SettlementService/GetPositions',
+            interbank_dot_v1_dot_settlement__pb2.GetPositionsRequest.SerializeToString,
+            interbank_dot_v1_dot_settlement__pb2.GetPositionsResponse.FromString,
             options,
             channel_credentials,
             insecure,

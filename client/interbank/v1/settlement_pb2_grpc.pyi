@@ -4,8 +4,9 @@ isort:skip_file
 The API for settlement windows, through which the banks pay each other what they owe.
 
 A settlement window is a consecutive range of the gateway's decisions. Exactly one window is open at any time,
-and it receives every new decision. Closing a window fixes the net debts between the banks. After the banks have
-paid those debts outside the cluster, an operator marks the window as settled.
+and it receives every new decision. Closing a window fixes the net debts between the banks. The banks pay those
+debts outside the cluster. An operator or the creditor then confirms each debt, and the window is settled once
+all its debts are confirmed.
 
 Totals in this API are decimal strings in minor units (paise for INR), because they can exceed 64 bits.
 """
@@ -112,7 +113,39 @@ _SettlementServiceSettleWindowType = typing_extensions.TypeVar(
     ],
 )
 
-class SettlementServiceStub(typing.Generic[_SettlementServiceListWindowsType, _SettlementServiceGetWindowType, _SettlementServiceListWindowAccountsType, _SettlementServiceCloseWindowType, _SettlementServiceSettleWindowType]):
+_SettlementServiceSettleDebtType = typing_extensions.TypeVar(
+    '_SettlementServiceSettleDebtType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.settlement_pb2.SettleDebtRequest,
+        interbank.v1.settlement_pb2.SettleDebtResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.settlement_pb2.SettleDebtRequest,
+        interbank.v1.settlement_pb2.SettleDebtResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.settlement_pb2.SettleDebtRequest,
+        interbank.v1.settlement_pb2.SettleDebtResponse,
+    ],
+)
+
+_SettlementServiceGetPositionsType = typing_extensions.TypeVar(
+    '_SettlementServiceGetPositionsType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.settlement_pb2.GetPositionsRequest,
+        interbank.v1.settlement_pb2.GetPositionsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.settlement_pb2.GetPositionsRequest,
+        interbank.v1.settlement_pb2.GetPositionsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.settlement_pb2.GetPositionsRequest,
+        interbank.v1.settlement_pb2.GetPositionsResponse,
+    ],
+)
+
+class SettlementServiceStub(typing.Generic[_SettlementServiceListWindowsType, _SettlementServiceGetWindowType, _SettlementServiceListWindowAccountsType, _SettlementServiceCloseWindowType, _SettlementServiceSettleWindowType, _SettlementServiceSettleDebtType, _SettlementServiceGetPositionsType]):
     """Lets operators view, close and settle settlement windows. The gateway serves it."""
 
     @typing.overload
@@ -137,6 +170,14 @@ class SettlementServiceStub(typing.Generic[_SettlementServiceListWindowsType, _S
             interbank.v1.settlement_pb2.SettleWindowRequest,
             interbank.v1.settlement_pb2.SettleWindowResponse,
         ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.settlement_pb2.SettleDebtRequest,
+            interbank.v1.settlement_pb2.SettleDebtResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.settlement_pb2.GetPositionsRequest,
+            interbank.v1.settlement_pb2.GetPositionsResponse,
+        ],
     ], channel: grpc.Channel) -> None: ...
 
     @typing.overload
@@ -160,6 +201,14 @@ class SettlementServiceStub(typing.Generic[_SettlementServiceListWindowsType, _S
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.settlement_pb2.SettleWindowRequest,
             interbank.v1.settlement_pb2.SettleWindowResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.settlement_pb2.SettleDebtRequest,
+            interbank.v1.settlement_pb2.SettleDebtResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.settlement_pb2.GetPositionsRequest,
+            interbank.v1.settlement_pb2.GetPositionsResponse,
         ],
     ], channel: grpc.aio.Channel) -> None: ...
 
@@ -208,6 +257,23 @@ class SettlementServiceStub(typing.Generic[_SettlementServiceListWindowsType, _S
       `ProposalService`).
     """
 
+    SettleDebt: _SettlementServiceSettleDebtType
+    """Confirms that one debt of a closed window has been paid outside the cluster, and clears it in the ledgers of
+    both banks. If the debt is already settled, the call changes nothing, and the debt keeps its first reference.
+
+    Errors:
+
+    - `NOT_FOUND`: the window does not exist yet, or it contains no debt between these banks.
+    - `FAILED_PRECONDITION`: the window is still open, the debt has the opposite direction, the same two banks have
+      an unsettled debt in an earlier window, or the change is waiting for a second operator.
+    - `UNAVAILABLE`: one of the two banks is unavailable. Repeat the request.
+    """
+
+    GetPositions: _SettlementServiceGetPositionsType
+    """Returns each bank's position and the use of its cap, and the debts that are still open. It works even if the
+    banks are unavailable.
+    """
+
 SettlementServiceAsyncStub: typing_extensions.TypeAlias = SettlementServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.settlement_pb2.ListWindowsRequest,
@@ -228,6 +294,14 @@ SettlementServiceAsyncStub: typing_extensions.TypeAlias = SettlementServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.settlement_pb2.SettleWindowRequest,
         interbank.v1.settlement_pb2.SettleWindowResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.settlement_pb2.SettleDebtRequest,
+        interbank.v1.settlement_pb2.SettleDebtResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.settlement_pb2.GetPositionsRequest,
+        interbank.v1.settlement_pb2.GetPositionsResponse,
     ],
 ]
 
@@ -302,6 +376,33 @@ class SettlementServiceServicer(metaclass=abc.ABCMeta):
         - `NOT_FOUND`: the window does not exist yet.
         - `FAILED_PRECONDITION`: the window is still open, or the change is waiting for a second operator (see
           `ProposalService`).
+        """
+
+    @abc.abstractmethod
+    def SettleDebt(
+        self,
+        request: interbank.v1.settlement_pb2.SettleDebtRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.settlement_pb2.SettleDebtResponse, collections.abc.Awaitable[interbank.v1.settlement_pb2.SettleDebtResponse]]:
+        """Confirms that one debt of a closed window has been paid outside the cluster, and clears it in the ledgers of
+        both banks. If the debt is already settled, the call changes nothing, and the debt keeps its first reference.
+
+        Errors:
+
+        - `NOT_FOUND`: the window does not exist yet, or it contains no debt between these banks.
+        - `FAILED_PRECONDITION`: the window is still open, the debt has the opposite direction, the same two banks have
+          an unsettled debt in an earlier window, or the change is waiting for a second operator.
+        - `UNAVAILABLE`: one of the two banks is unavailable. Repeat the request.
+        """
+
+    @abc.abstractmethod
+    def GetPositions(
+        self,
+        request: interbank.v1.settlement_pb2.GetPositionsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.settlement_pb2.GetPositionsResponse, collections.abc.Awaitable[interbank.v1.settlement_pb2.GetPositionsResponse]]:
+        """Returns each bank's position and the use of its cap, and the debts that are still open. It works even if the
+        banks are unavailable.
         """
 
 def add_SettlementServiceServicer_to_server(servicer: SettlementServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

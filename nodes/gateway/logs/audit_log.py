@@ -20,7 +20,7 @@ from nodes.common.failpoints import failpoint
 from nodes.core.history.records import RegisteredFile
 from nodes.core.mandates import format_mandate_id
 from nodes.core.models import Transaction
-from nodes.core.settlement import Window
+from nodes.core.settlement import Window, accounts_as_paid
 from nodes.core.users.registry import User
 from nodes.core.validation import format_payment_id
 from nodes.gateway.logs.audit_search import AuditSearch
@@ -90,12 +90,13 @@ class PaymentAuditLog(AuditLog):
         about = {"original_id": format_payment_id(transaction.original_id)} if transaction.reference else {}
         about = {"mandate_id": format_mandate_id(transaction.mandate)} if transaction.mandate else about
         about |= {"actor": transaction.actor, "reason": transaction.memo} if transaction.actor else {}
+        payer, payee = accounts_as_paid(transaction)
         self.record(
             caller,
             transaction.kind.name.lower(),
             payment_id=format_payment_id(transaction.payment_id),
-            payer=f"{transaction.payer}@{transaction.payer_bank}",
-            payee=f"{transaction.payee}@{transaction.payee_bank}",
+            payer=payer,
+            payee=payee,
             amount_minor=transaction.amount_minor,
             currency=transaction.currency,
             **about,

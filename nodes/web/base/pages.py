@@ -28,6 +28,7 @@ from nodes.presentation.declines import explain_decline
 from nodes.presentation.explain import describe_request_state
 from nodes.presentation.html import template_environment
 from nodes.presentation.mandates import PERIODS
+from nodes.presentation.settlement import accounts_as_paid
 from nodes.presentation.users import describe_status
 from nodes.web.base import formats, i18n
 from nodes.web.base.amounts import amount_field
@@ -105,6 +106,7 @@ def load_templates(*packages: str) -> jinja2.Environment:
     templates.filters.update(time=_format_time, account=_format_account)
     templates.filters.update(reason=describe_decline, cause=explain_decline, sentence=to_sentence)
     templates.filters.update(view=PaymentView.from_proto, role=describe_role, enum=_enum_name)
+    templates.filters.update(accounts_as_paid=accounts_as_paid)
     templates.filters.update(qr_code=_to_qr_code, public_qr_code=_to_public_qr_code)
     templates.filters.update(request_state=describe_request_state, transaction_id=transaction_id_from_key)
     templates.filters.update(period=_period_name, describe_period=_per_request(formats.describe_period))

@@ -48,7 +48,12 @@ def report_to_json(report: GetBankReportResponse, bank: str, currency: str) -> d
         "within_count": report.within_count,
         "within_minor": int(report.within_minor),
         "counterparties": [
-            {"other_bank": totals.other_bank, **_add_up([totals]), "is_settled": totals.is_settled}
+            {
+                "other_bank": totals.other_bank,
+                **_add_up([totals]),
+                "is_settled": totals.is_settled,
+                "reference": totals.reference,
+            }
             for totals in report.counterparties
         ],
     }
@@ -89,7 +94,7 @@ def _describe_settlement(totals: CounterpartyTotals, bank: str) -> str:
     if not int(totals.net_minor):
         return "nothing to settle"
     if totals.is_settled:
-        return "settled"
+        return f"settled: {totals.reference}" if totals.reference else "settled"
     if int(totals.net_minor) < 0:
         return f"{bank} must pay {totals.other_bank}"
     return f"{totals.other_bank} must pay {bank}"

@@ -9,6 +9,7 @@ from typing import Any
 from interbank.deadlines import deadlines
 from interbank.v1.operator_pb2 import FoundPayment, SearchPaymentsRequest
 from nodes.core.models import Kind, Outcome, Reason
+from nodes.presentation.settlement import accounts_as_paid
 from nodes.telemetry.archives import list_files, read_lines
 from nodes.telemetry.logs import format_time
 from orchestrator.admin.client import AdminClient, connect_gateway
@@ -27,7 +28,11 @@ def read_latest(folder: ClusterFolder, count: int, user: str = "") -> list[dict[
         lines += reversed(deque(complete, maxlen=count - len(lines)))
         if len(lines) == count:
             break
-    return [json.loads(line) for line in lines]
+    payments = [json.loads(line) for line in lines]
+    for payment in payments:
+        if "debtor" in payment:  # A line from before release 4.0 has the creditor as the payer.
+            payment.update(payer=f"@{payment['debtor']}", payee=f"@{payment['creditor']}")
+    return payments
 
 
 def fetch_latest(config: ClusterConfig, count: int, user: str = "", reference: str = "") -> list[dict[str, Any]]:
@@ -50,13 +55,14 @@ def search_payments(gateway: AdminClient, request: SearchPaymentsRequest) -> Ite
 
 def _to_line(found: FoundPayment) -> dict[str, Any]:
     payment = found.payment
+    payer, payee = accounts_as_paid(payment)
     line = {
         "sequence": found.sequence,
         "transaction_id": payment.transaction_id,
         "payment_id": payment.payment_id,
         "kind": Kind(payment.kind).name.lower(),
-        "payer": payment.payer_account,
-        "payee": payment.payee_account,
+        "payer": payer,
+        "payee": payee,
         "amount_minor": payment.amount_minor,
         "currency": payment.currency,
         "outcome": Outcome(payment.outcome).name.lower(),
@@ -65,7 +71,5 @@ def _to_line(found: FoundPayment) -> dict[str, Any]:
         "decided_at": format_time(payment.decided_at.ToMicroseconds()),
     }
     if Kind(payment.kind) is Kind.SETTLEMENT:
-        line["debtor"], line["creditor"] = (
-            each.partition("@")[2] for each in (payment.payee_account, payment.payer_account)
-        )
+        line["debtor"], line["creditor"] = payer.partition("@")[2], payee.partition("@")[2]
     return line

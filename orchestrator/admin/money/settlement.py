@@ -86,10 +86,8 @@ def describe_report(window: pb.Window) -> list[str]:
             "This window replaces windows that were lost with the gateway's database. It contains only the"
             " amounts that were settled for them."
         )
-    if window.reference:
-        lines.append(
-            f"Settled at {_local(window.settled_at)} by {window.settled_by}, reference {window.reference}"
-        )
+    if window.HasField("settled_at"):
+        lines.append(_describe_confirmation(window))
     rows = [("BANK", "SENT", "GROSS OUT", "RECEIVED", "GROSS IN", "WITHIN", "NET", "CURRENCY")]
     for each in window.banks:
         out, in_, within = (
@@ -99,11 +97,24 @@ def describe_report(window: pb.Window) -> list[str]:
         net = _signed(int(each.net_minor), each.currency)
         rows.append((each.bank, f"{each.out_count:,}", out, f"{each.in_count:,}", in_, within, net, each.currency))
     lines += render_table(rows) if window.banks else []
-    debts = [
-        describe_debt(each, "paid" if window.settled_by or each in window.settled_debts else "pays")
-        for each in window.debts
-    ]
-    return lines + (debts or ["No bank owes anything to another bank for this window."])
+    if not window.debts:
+        return [*lines, "No bank owes anything to another bank for this window."]
+    settlements = {(settlement.debtor, settlement.creditor): settlement for settlement in window.settlements}
+    for debt in window.debts:
+        lines.append(describe_debt(debt, "paid" if debt in window.settled_debts else "pays"))
+        if settlement := settlements.get((debt.debtor, debt.creditor)):
+            lines.append(f"  {_describe_confirmation(settlement)}")
+    return lines
+
+
+def _describe_confirmation(settled: pb.Window | pb.DebtSettlement) -> str:
+    """Say when, by whom and with which reference something was settled. A recovery may have lost the last two."""
+    text = f"Settled at {_local(settled.settled_at)}"
+    if settled.settled_by:
+        text += f" by {settled.settled_by}"
+    if settled.reference:
+        text += f", reference {settled.reference}"
+    return text
 
 
 def describe_balances(balances: Sequence[pb.WindowBalance]) -> list[str]:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from interbank.csv_writer import CsvWriter, Dialect
+from interbank.names import normalize_bank
 from nodes.common.errors import CommandError
 from orchestrator.cli.options import Group, by_option, dialect_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
@@ -35,8 +36,8 @@ def settlement() -> None:
     """Show and settle the amounts that the banks owe each other.
 
     A payment between two banks leaves the payer's bank in debt to the payee's bank. These debts accumulate in the
-    open settlement window. You close the window, the banks pay each other outside the cluster, and you then mark
-    the window as settled.
+    open settlement window. You close the window, the banks pay each other outside the cluster, and you or the
+    creditors then confirm that the debts are paid.
 
     Without a subcommand, this command runs `cluster settlement positions`.
     """
@@ -238,7 +239,8 @@ def settle(*, number: int, reference: str, actor: str, output: str, folder: Clus
 
     WINDOW is the number of the window, as shown by `cluster settlement ls`. Settling a window removes its debts
     from the banks' positions. Each pair of banks settles its debts in the order of the windows. If a bank is
-    unavailable, the command settles the other banks' debts, and lists the debts that must wait.
+    unavailable, the command settles the other banks' debts, and lists the debts that must wait. A debt that is
+    already settled keeps its reference. To settle only one debt, use `cluster settlement confirm`.
 
     It is safe to repeat the command. If it was interrupted, it continues where it stopped.
 
@@ -264,6 +266,45 @@ def settle(*, number: int, reference: str, actor: str, output: str, folder: Clus
         )
     if response.replayed:
         click.echo(f"Window {number} was already settled; nothing has changed.", err=True)
+    _print(response.window, output, replayed=response.replayed)
+
+
+@settlement.command()
+@click.argument("number", metavar="WINDOW", type=_NUMBER)
+@click.argument("debtor", type=normalize_bank)
+@click.argument("creditor", type=normalize_bank)
+@click.option(
+    "--reference",
+    required=True,
+    help="A reference that identifies the transfer with which the debtor has paid. It is recorded permanently, and"
+    " both banks can read it.",
+)
+@by_option
+@output_option
+@folder_option
+def confirm(
+    *, number: int, debtor: str, creditor: str, reference: str, actor: str, output: str, folder: ClusterFolder
+) -> None:
+    """Record that one debt of a closed settlement window has been paid outside the cluster.
+
+    DEBTOR is the bank that has paid CREDITOR, as shown by `cluster settlement show WINDOW`. This frees the
+    debtor's cap without waiting for the other banks, and cannot be undone. Two banks settle their debts in the
+    order of the windows. The window is settled together with its last debt.
+
+    It is safe to repeat the command. The debt keeps the reference with which it was first confirmed.
+
+    \b
+    Examples:
+      cluster settlement confirm 7 ICICI HDFC --reference "RTGS 4711"
+    """
+    from interbank.deadlines import deadlines
+    from interbank.v1.settlement_pb2 import SettleDebtRequest
+
+    request = SettleDebtRequest(number=number, debtor=debtor, creditor=creditor, reference=reference, actor=actor)
+    with _connect(folder) as gateway:
+        response = gateway.call(request, deadlines.slow_call_s)
+    if response.replayed:
+        click.echo("This debt was already settled; nothing has changed.", err=True)
     _print(response.window, output, replayed=response.replayed)
 
 

@@ -210,7 +210,9 @@ def test_a_gateway_killed_while_it_settles_continues_and_doubles_nothing(nodes, 
     wait_for_banks(nodes, len(BANKS))
     with nodes.admin() as again:
         window.settled_debts.add(debtor="ICICI", creditor="HDFC", amount_minor="700", currency="INR")
-        assert again.call(pb.GetWindowRequest(number=window.number)).window == window
+        found = again.call(pb.GetWindowRequest(number=window.number)).window
+        assert found.settlements.pop().reference == f"RTGS {window.number}"
+        assert found == window
         assert clearing(again) == {pair: minor for pair, minor in OWED.items() if "SBI" in pair}
         assert settle(again, window.number).window.state == pb.WINDOW_STATE_SETTLED
         assert clearing(again) == {}
@@ -269,7 +271,7 @@ def test_empty_windows_are_closed_listed_and_settled(admin):
     *_, first, second = [close(admin) for _ in range(2)]
     assert (first.transfers, first.banks, first.debts, first.closed_at) == (0, [], [], second.opened_at)
     for number, message in (
-        (second.number + 1, "is open; close it first"),
+        (second.number + 1, "is open"),
         (second.number + 2, "there is no window"),
     ):
         with pytest.raises(ClientError, match=message):

@@ -291,13 +291,19 @@ class Play(Uploads):
                                 self._banks[name].add(self._today, "settlement", sign * amount_minor)
 
     def _settle(self) -> None:
-        """Record the oldest window as settled. A kill may leave the debts of some pairs of banks unsettled."""
-        windows = self._cluster.call("ListWindows", page_size=1000).windows
-        if due := [window.number for window in windows if window.needs_settlement]:
-            self._note("settlement", min(due))
+        """Settle the oldest window, or the oldest debt of one pair of banks. A kill may interrupt either."""
+        if debts := self._cluster.call("GetPositions").open_debts:
+            method, fields = "SettleWindow", {"number": debts[0].window}
+            if self._random.random() < 0.5:
+                chosen = self._random.choice(debts).debt
+                pair = {chosen.debtor, chosen.creditor}
+                due = next(it for it in debts if {it.debt.debtor, it.debt.creditor} == pair)
+                method = "SettleDebt"
+                fields = {"number": due.window, "debtor": due.debt.debtor, "creditor": due.debt.creditor}
+            self._note("settlement", fields)
             self._cluster.commits_left = self._random.choice((None, self._random.randrange(8)))
             try:
-                self._cluster.call("SettleWindow", number=min(due), reference="a transfer", actor="eve")
+                self._cluster.call(method, **fields, reference="a transfer", actor="eve")
             except Killed:
                 self._note("killed settlement")
 

@@ -16,7 +16,7 @@ from interbank.v1.operator_pb2 import SearchPaymentsRequest
 from nodes.bank_history.queries import took_part
 from nodes.core.kinds import CUSTOMER_TRANSFERS, INHERITING, LISTED
 from nodes.core.models import BY_OPERATOR, Decision, Kind
-from nodes.core.settlement import Window
+from nodes.core.settlement import Window, accounts_as_paid
 from nodes.core.users.registry import Bank
 from nodes.core.validation import format_payment_id
 from nodes.gateway.batch import GatewayState
@@ -84,9 +84,7 @@ def _add_payment(response: pb.ListBankPaymentsResponse, decision: Decision, wind
     """Append what two-phase commit has told the bank anyway, and the memo if the operator allows it."""
     transaction = decision.transaction
     payment_id, initiator = transaction.key
-    payer, payee = f"{transaction.payer}@{transaction.payer_bank}", f"{transaction.payee}@{transaction.payee_bank}"
-    if transaction.kind is Kind.SETTLEMENT:  # It is recorded as a transfer from the creditor.
-        payer, payee = payee, payer
+    payer, payee = accounts_as_paid(transaction)
     payment = response.payments.add(
         transaction_id=format_transaction_id(payment_id, initiator),
         ledger_reference=f"{format_payment_id(payment_id)} {initiator}",

@@ -3,7 +3,9 @@
 from interbank.v1 import member_bank_pb2 as pb
 from nodes.core.totals import Flow
 from nodes.gateway.batch import GatewayState
+from nodes.gateway.services.payments.codec import memo_of
 from nodes.gateway.services.payments.lookup import find_window
+from nodes.gateway.services.settlement.debts import read_settlements
 from nodes.wire.codec import timestamp_to_proto
 
 
@@ -25,7 +27,10 @@ async def read_report(bank: str, number: int, state: GatewayState) -> pb.GetBank
         within_minor=str(within.gross_minor),
         items_page_token=str(window.until + 1),
     )
-    settled = {debt.banks for debt in state.windows.settled_debts(window)}
+    debts = [debt for debt in state.windows.settled_debts(window) if bank in debt.banks]
+    references = {debt.banks: "" for debt in debts}
+    for debt, decision in (await read_settlements(state, debts)).items():
+        references[debt.banks] = memo_of(decision.transaction)
     for other in sorted((sent.keys() | received.keys()) - {bank}):
         outgoing, incoming = sent.get(other, nothing), received.get(other, nothing)
         report.counterparties.add(
@@ -35,6 +40,7 @@ async def read_report(bank: str, number: int, state: GatewayState) -> pb.GetBank
             in_count=incoming.count,
             in_minor=str(incoming.gross_minor),
             net_minor=str(incoming.gross_minor - outgoing.gross_minor),
-            is_settled=frozenset((bank, other)) in settled,
+            is_settled=frozenset((bank, other)) in references,
+            reference=references.get(frozenset((bank, other)), ""),
         )
     return report

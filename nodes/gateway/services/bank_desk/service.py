@@ -10,12 +10,14 @@ from interbank.v1 import member_bank_pb2_grpc
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.services.bank_desk.claims import confirm_claim
 from nodes.gateway.services.bank_desk.payments import list_payments
 from nodes.gateway.services.bank_desk.report import read_report
 from nodes.gateway.services.bank_desk.status import read_status
 from nodes.gateway.services.member_banks.registration import calling_bank
 from nodes.gateway.services.payments.submitter import Submitter
-from nodes.rpc.context import Context
+from nodes.gateway.services.settlement.debts import Settler
+from nodes.rpc.context import Context, current_caller
 
 
 class MemberBankService(member_bank_pb2_grpc.MemberBankServiceServicer):
@@ -37,6 +39,14 @@ class MemberBankService(member_bank_pb2_grpc.MemberBankServiceServicer):
     async def GetBankReport(self, request: pb.GetBankReportRequest, context: Context) -> pb.GetBankReportResponse:
         """Return the calling bank's part of a settlement window."""
         return await self._engine.query(partial(read_report, self._calling_bank(), request.window))
+
+    async def ConfirmClaim(self, request: pb.ConfirmClaimRequest, context: Context) -> pb.ConfirmClaimResponse:
+        """Settle a debt that another bank has paid to the calling bank."""
+        bank = self._calling_bank()
+        settler = Settler(
+            self._engine, self._audit, self._submitter, current_caller(), actor=bank, reference=request.reference
+        )
+        return await confirm_claim(self._engine, settler, bank, request)
 
     async def ListBankPayments(
         self, request: pb.ListBankPaymentsRequest, context: Context

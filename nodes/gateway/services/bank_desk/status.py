@@ -2,17 +2,15 @@
 
 from interbank.money import format_amount
 from interbank.v1 import member_bank_pb2 as pb
-from interbank.v1.operator_pb2 import BankPosition
 from nodes.common.clock import clock
 from nodes.core.coordinator import Coordinator
 from nodes.core.limits import CAP_WARNING
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.settlement.positions import read_position
 from nodes.telemetry.warning_codes import WarningCode
 from nodes.wire.codec import timestamp_to_proto
-
-_CLAIM_OVERDUE_US = 7 * 86_400 * 1_000_000
 
 
 async def read_status(engine: PaymentEngine, access: Access, bank: str) -> pb.GetBankStatusResponse:
@@ -25,9 +23,9 @@ async def read_status(engine: PaymentEngine, access: Access, bank: str) -> pb.Ge
             currency=access.currency,
             is_connected=coordinator.connected.get(bank, False),
             time_zone=str(coordinator.time_zone),
+            position=read_position(coordinator, bank),
         )
         _add_debts(status, coordinator)
-        _add_position(status, coordinator)
         _add_warnings(status, coordinator)
         return status
 
@@ -46,23 +44,6 @@ def _add_debts(status: pb.GetBankStatusResponse, coordinator: Coordinator) -> No
                 continue
             listed.window, listed.amount_minor = number, str(debt.amount_minor)
             listed.closed_at.CopyFrom(timestamp_to_proto(windows.closed[number].closed_at_us))
-
-
-def _add_position(status: pb.GetBankStatusResponse, coordinator: Coordinator) -> None:
-    bank, windows, limiter = status.bank, coordinator.windows, coordinator.limiter
-    open_minor = windows.open_position_minor(bank, coordinator.totals)
-    debts_minor = sum(int(debt.amount_minor) for debt in status.debts)
-    claims_minor = sum(int(claim.amount_minor) for claim in status.claims)
-    position = BankPosition(
-        net_minor=str(open_minor + claims_minor - debts_minor),
-        open_window=next(reversed(windows.closed), 0) + 1,
-        open_window_minor=str(open_minor),
-        debts_minor=str(debts_minor),
-        claims_minor=str(claims_minor),
-        cap_minor=str(limiter.caps.get(bank, "")),
-        cap_used_minor=str(limiter.net_debit_minor(bank)),
-    )
-    status.position.CopyFrom(position)
 
 
 def _add_warnings(status: pb.GetBankStatusResponse, coordinator: Coordinator) -> None:
@@ -92,7 +73,7 @@ def _add_warnings(status: pb.GetBankStatusResponse, coordinator: Coordinator) ->
             debt.other_bank,
         )
     for claim in status.claims:
-        if clock.now_us() - claim.closed_at.ToMicroseconds() >= _CLAIM_OVERDUE_US:
+        if coordinator.windows.is_overdue(claim.window, clock.now_us()):
             warn(
                 WarningCode.CLAIM_OVERDUE,
                 f"{claim.other_bank} has owed {money(claim.amount_minor)} for window {claim.window} for more than"

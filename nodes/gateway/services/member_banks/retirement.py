@@ -177,7 +177,7 @@ async def find_obligations(query: RunQuery, bank: str) -> list[Obstacle]:
     """Return the debts and authorizations that only a transaction with ``bank`` can end. No bank is asked."""
 
     async def list_debts(state: GatewayState) -> list[str]:
-        closed = (debt for debts in state.windows.unpaid.values() for debt in debts.values())
+        closed = state.windows.open_debts()
         return [
             f"{debt.debtor} owes {debt.creditor} {format_money(debt.amount_minor, debt.currency)}"
             f" in window {debt.window}"

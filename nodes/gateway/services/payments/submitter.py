@@ -49,7 +49,8 @@ class Submitter:
     async def submit(self, transaction: Transaction, accepted_at_us: int = 0, purchase: bytes = b"") -> Decided:
         """Submit ``transaction``, and return its durable outcome. Raises `RpcError` if it was not started.
 
-        If the initiator is `BY_OPERATOR`, call this method only from an RPC that is restricted to operators.
+        If the initiator is `BY_OPERATOR`, call this method only from an RPC that is restricted to operators, or
+        that has checked that the calling bank may order this very transaction.
         """
         answer = await self.order(transaction, accepted_at_us, purchase)
         if not isinstance(answer, Decided):

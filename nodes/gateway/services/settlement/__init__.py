@@ -1,1 +1,1 @@
-"""Settlement windows: their `schedule`, and the `balances` of the banks and `accounts` in each window."""
+"""Settlement windows: their `schedule`, `debts`, `balances` and `accounts`, and the banks' `positions`."""

@@ -4,10 +4,26 @@ from functools import partial
 
 from interbank.money import format_money
 from interbank.v1 import proposal_pb2
-from interbank.v1.settlement_pb2 import CloseWindowRequest, SettleWindowRequest, SettleWindowResponse
+from interbank.v1.settlement_pb2 import (
+    CloseWindowRequest,
+    SettleDebtRequest,
+    SettleWindowRequest,
+    SettleWindowResponse,
+)
+from nodes.core.settlement import Debt, Window
+from nodes.gateway.batch import GatewayState
+from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.payments.lookup import find_window
-from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
+from nodes.gateway.services.proposals.action import DONE, Action, Description, Detail, Outcome, Scope, warn
 from nodes.gateway.services.settlement.codec import validate_number_and_actor, validate_settlement
+from nodes.gateway.services.settlement.debts import (
+    find_closed_window,
+    find_debt,
+    find_due_debt,
+    find_obstacle,
+    name_debt,
+    with_settlement,
+)
 from nodes.presentation import cautions
 from nodes.rpc.errors import FailedPrecondition
 
@@ -23,18 +39,65 @@ async def _describe_closing(request: CloseWindowRequest, scope: Scope) -> Descri
     return Description(f"Close window {window.number}", [("Effect", effect)])
 
 
-async def _describe_settlement(request: SettleWindowRequest, scope: Scope) -> Description:
+async def _describe_settlement(request: SettleWindowRequest, engine: PaymentEngine) -> Description:
+    """Describe the debts that are still open. Their creditors can confirm some while the proposal waits."""
     validate_settlement(request)
-    window = await scope.engine.query(partial(find_window, number=request.number))
-    if not window.closed_at_us:  # Its debts could grow after the approver has read them.
-        raise FailedPrecondition(f"window {window.number} is open; close it first")
-    details = [
-        ("Debt", f"{debt.debtor} has paid {debt.creditor} {format_money(debt.amount_minor, debt.currency)}")
-        for debt in window.debts()
-    ] or [("Debts", "None")]
-    details.append(("Effect", "The debts are recorded as paid outside the cluster. This cannot be undone."))
-    details += warn(cautions.RECOVERED_WINDOW if window.is_recovered else "")
-    return Description(f"Settle window {window.number}", [*details, ("Reference", request.reference)])
+
+    async def describe(state: GatewayState) -> Description:
+        window = await with_settlement(state, await find_closed_window(state, request.number))
+        if window.settled_at_us:
+            raise FailedPrecondition(f"window {window.number} is already settled")
+        debts = state.windows.unpaid[window.number].values()
+        details = [*map(_describe_payment, debts)] or [("Debts", "None")]
+        for debt in debts:
+            if obstacle := find_obstacle(state.windows, debt):
+                details += warn(f"The debt of {debt.debtor} to {debt.creditor} stays open, because {obstacle}.")
+        return Description(f"Settle window {window.number}", details + _describe_effect(window, request.reference))
+
+    return await engine.query(describe)
+
+
+async def _describe_debt(request: SettleDebtRequest, engine: PaymentEngine) -> Description:
+    validate_settlement(request)
+
+    async def describe(state: GatewayState) -> Description:
+        debt, is_open = await find_due_debt(state, request.number, request.debtor, request.creditor)
+        if not is_open:
+            raise FailedPrecondition(f"{name_debt(debt)} is already settled")
+        effect = _describe_effect(state.windows.closed[debt.window], request.reference)
+        return Description(f"Settle {_name_pair(request)}", [_describe_payment(debt), *effect])
+
+    return await engine.query(describe)
+
+
+def _describe_payment(debt: Debt) -> Detail:
+    return "Debt", f"{debt.debtor} has paid {debt.creditor} {format_money(debt.amount_minor, debt.currency)}"
+
+
+def _describe_effect(window: Window, reference: str) -> list[Detail]:
+    return [
+        ("Effect", "Each listed debt is recorded as paid outside the cluster. This cannot be undone."),
+        *warn(cautions.RECOVERED_WINDOW if window.is_recovered else ""),
+        ("Reference", reference),
+    ]
+
+
+async def _is_window_settled(request: SettleWindowRequest, scope: Scope) -> bool:
+    validate_settlement(request)
+
+    async def read(state: GatewayState) -> bool:
+        return bool((await with_settlement(state, await find_window(state, request.number))).settled_at_us)
+
+    return await scope.engine.query(read)
+
+
+async def _is_debt_settled(request: SettleDebtRequest, scope: Scope) -> bool:
+    validate_settlement(request)
+
+    async def read(state: GatewayState) -> bool:
+        return not state.windows.is_open(await find_debt(state, request.number, request.debtor, request.creditor))
+
+    return await scope.engine.query(read)
 
 
 def _judge_settlement(response: SettleWindowResponse) -> Outcome:
@@ -47,5 +110,23 @@ def _name_window(request: CloseWindowRequest | SettleWindowRequest) -> str:
     return f"window {request.number}"
 
 
+def _name_pair(request: SettleDebtRequest) -> str:
+    return f"the debt of {request.debtor} to {request.creditor} in window {request.number}"
+
+
 CLOSE_WINDOW = Action(CloseWindowRequest, _name_window, _describe_closing)
-SETTLE_WINDOW = Action(SettleWindowRequest, _name_window, _describe_settlement, judge=_judge_settlement)
+SETTLE_WINDOW = Action(
+    SettleWindowRequest,
+    _name_window,
+    lambda request, scope: _describe_settlement(request, scope.engine),
+    restate=_describe_settlement,
+    is_repeat=_is_window_settled,
+    judge=_judge_settlement,
+)
+SETTLE_DEBT = Action(
+    SettleDebtRequest,
+    _name_pair,
+    lambda request, scope: _describe_debt(request, scope.engine),
+    restate=_describe_debt,
+    is_repeat=_is_debt_settled,
+)

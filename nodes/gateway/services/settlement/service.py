@@ -1,19 +1,14 @@
 """The service for settlement windows (`nodes.core.settlement`)."""
 
-import asyncio
 from collections import Counter, defaultdict
 from functools import partial
-from uuid import uuid4
 
-from msgspec.structs import replace
-
-from interbank.money import AMOUNT_MAX
 from interbank.v1 import settlement_pb2 as pb
 from interbank.v1 import settlement_pb2_grpc
 from nodes.common.clock import clock
 from nodes.core.process_names import GATEWAY
-from nodes.core.settlement import Debt, Window, Windows
-from nodes.gateway.batch import GatewayState, close_window, store_window
+from nodes.core.settlement import Window
+from nodes.gateway.batch import GatewayState, close_window
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.payments.lookup import find_window
@@ -22,9 +17,16 @@ from nodes.gateway.services.proposals.action import runs
 from nodes.gateway.services.settlement import actions
 from nodes.gateway.services.settlement.accounts import list_window_accounts
 from nodes.gateway.services.settlement.balances import read_balances
-from nodes.gateway.services.settlement.codec import validate_number_and_actor, validate_settlement
+from nodes.gateway.services.settlement.codec import (
+    debt_to_proto,
+    settlement_to_proto,
+    validate_number_and_actor,
+    validate_settlement,
+)
+from nodes.gateway.services.settlement.debts import Settler, read_settlements, with_settlement
+from nodes.gateway.services.settlement.positions import read_positions
 from nodes.rpc.context import Context, current_caller
-from nodes.rpc.errors import FailedPrecondition, RpcError, Unavailable
+from nodes.rpc.errors import Unavailable
 
 _PAGE_DEFAULT, _PAGE_MAX = 20, 1000
 
@@ -42,17 +44,18 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
 
         async def page(state: GatewayState) -> list[Window]:
             windows = [*state.windows.closed.values(), await find_window(state, 0)]
-            return [each for each in reversed(windows) if not request.before or each.number < request.before]
+            older = [each for each in reversed(windows) if not request.before or each.number < request.before]
+            size = min(request.page_size or _PAGE_DEFAULT, _PAGE_MAX)
+            return [await with_settlement(state, window) for window in older[:size]]
 
-        windows = (await self._engine.query(page))[: min(request.page_size or _PAGE_DEFAULT, _PAGE_MAX)]
-        return pb.ListWindowsResponse(windows=map(_summary, windows))
+        return pb.ListWindowsResponse(windows=map(_summary, await self._engine.query(page)))
 
     async def GetWindow(self, request: pb.GetWindowRequest, context: Context) -> pb.GetWindowResponse:
         """Return a settlement window with each bank's position and the debts between the banks."""
 
         async def read(state: GatewayState) -> tuple[Window, pb.Window]:
             window = await find_window(state, request.number)
-            return window, _report(window, state.windows)
+            return window, await _report(state, window.number)
 
         window, report = await self._engine.query(read)
         balances = await read_balances(self._engine, window) if request.include_balances else []
@@ -72,76 +75,50 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         validate_number_and_actor(request)
 
         async def close(state: GatewayState) -> tuple[pb.Window, bool]:
-            if (window := await find_window(state, request.number)).closed_at_us:
-                return _report(window, state.windows), True
+            if (await find_window(state, request.number)).closed_at_us:
+                return await _report(state, request.number), True
             if state.coordinator.may_lack_records:  # This window may have been closed, with another report.
                 raise Unavailable("the gateway's records may be incomplete; see `cluster status`", retry_after_s=1)
             if GATEWAY in state.coordinator.wrong_clocks:
                 raise Unavailable("the gateway's clock is not trusted; see `cluster status`", retry_after_s=1)
             log = partial(self._audit.record_closing, caller)
-            return _report(await close_window(state, request.actor, clock.now_us(), log), state.windows), False
+            await close_window(state, request.actor, clock.now_us(), log)
+            return await _report(state, request.number), False
 
         window, replayed = await self._engine.query(close)
         return pb.CloseWindowResponse(window=window, replayed=replayed)
 
     @runs(actions.SETTLE_WINDOW)
     async def SettleWindow(self, request: pb.SettleWindowRequest, context: Context) -> pb.SettleWindowResponse:
-        """Clear the window's remaining debts at the banks, and record the window as settled if none remains.
-
-        Only the decision log determines which debts remain. Calls can therefore overlap or be interrupted safely,
-        and a bank cannot keep a claim by falsely voting that the debt is already settled.
-        """
-        request.actor = actor_of(current_caller(), request.actor)
-        validate_settlement(request)
-        caller, actor, reference = current_caller(), request.actor, request.reference
-
-        async def settle(state: GatewayState) -> tuple[pb.Window, bool, dict[Debt, str]]:
-            if (window := await find_window(state, request.number)).settled_at_us:
-                return _report(window, state.windows), True, {}
-            if debts := _remaining_debts(state.windows, window):
-                return _report(window, state.windows), False, debts
-            now_us = clock.now_us()
-            self._audit.record(caller, "settle_window", window=window.number, actor=actor, reference=reference)
-            window = replace(window, settled_at_us=now_us, settled_by=actor, reference=reference)
-            return _report(await store_window(state, window, now_us), state.windows), False, {}
-
-        window, replayed, debts = await self._engine.query(settle)
-        due = [debt for debt, obstacle in debts.items() if not obstacle]
-        errors = await asyncio.gather(*(self._cancel(debt, request) for debt in due))
-        error_of = debts | dict(zip(due, errors, strict=True))
-        if due:
-            window, replayed, debts = await self._engine.query(settle)
-        remaining = [_debt(each, error_of[each]) for each in debts]
+        """Clear the window's open debts at the banks, and report those that remain."""
+        reasons, replayed = await self._settler(request).settle_window(request.number)
+        window = await self._engine.query(partial(_report, number=request.number))
+        remaining = [debt_to_proto(debt, reason) for debt, reason in reasons.items()]
         return pb.SettleWindowResponse(window=window, replayed=replayed, remaining=remaining)
 
-    async def _cancel(self, debt: Debt, request: pb.SettleWindowRequest) -> str:
-        """Submit the settlement of one debt, and return the reason if it failed.
+    @runs(actions.SETTLE_DEBT)
+    async def SettleDebt(self, request: pb.SettleDebtRequest, context: Context) -> pb.SettleDebtResponse:
+        """Clear one debt at its two banks."""
+        _, replayed = await self._settler(request).settle_debt(request.number, request.debtor, request.creditor)
+        window = await self._engine.query(partial(_report, number=request.number))
+        return pb.SettleDebtResponse(window=window, replayed=replayed)
 
-        Each submission uses a new payment ID, because a decline is final for its ID.
-        """
-        if debt.amount_minor > AMOUNT_MAX:
-            return "the debt exceeds the maximum amount of a transaction"
-        try:
-            decided = await self._submitter.submit(
-                debt.settlement(uuid4().bytes, request.actor, request.reference)
-            )
-        except RpcError as error:
-            return error.brief_message
-        return decided.decision.reason.name.lower().replace("_", " ")
+    async def GetPositions(self, request: pb.GetPositionsRequest, context: Context) -> pb.GetPositionsResponse:
+        """Return each bank's position, and the open debts."""
 
+        async def read(state: GatewayState) -> pb.GetPositionsResponse:
+            return read_positions(state.coordinator)
 
-def _remaining_debts(windows: Windows, window: Window) -> dict[Debt, str]:
-    """Map each unpaid debt of an unsettled window to the reason why it must wait, or to an empty string.
+        return await self._engine.query(read)
 
-    Raises `FailedPrecondition` if the window is open.
-    """
-    if not window.closed_at_us:
-        raise FailedPrecondition(f"window {window.number} is open; close it first")
-    due = {debt: windows.due_window(debt) for debt in windows.unpaid[window.number].values()}
-    return {
-        debt: "" if number == window.number else f"these two banks must settle window {number} first"
-        for debt, number in due.items()
-    }
+    def _settler(self, request: pb.SettleWindowRequest | pb.SettleDebtRequest) -> Settler:
+        """Validate an operator's request, and return the settler that acts in that operator's name."""
+        caller = current_caller()
+        request.actor = actor_of(caller, request.actor)
+        validate_settlement(request)
+        return Settler(
+            self._engine, self._audit, self._submitter, caller, actor=request.actor, reference=request.reference
+        )
 
 
 def _summary(window: Window) -> pb.Window:
@@ -164,7 +141,8 @@ def _summary(window: Window) -> pb.Window:
     return message
 
 
-def _report(window: Window, windows: Windows) -> pb.Window:
+async def _report(state: GatewayState, number: int) -> pb.Window:
+    window = await with_settlement(state, await find_window(state, number))
     sums = defaultdict[tuple[str, str], Counter[str]](Counter)
     for payer_bank, flows in window.flows.items():
         for payee_bank, flow in flows.items():
@@ -178,13 +156,9 @@ def _report(window: Window, windows: Windows) -> pb.Window:
         for side in ("out", "in", "within"):
             setattr(position, f"{side}_count", each[f"{side}_count"])
             setattr(position, f"{side}_minor", str(each[side]))
-    message.debts.extend(map(_debt, window.debts()))
-    message.settled_debts.extend(map(_debt, windows.settled_debts(window)))
+    settled = state.windows.settled_debts(window)
+    message.debts.extend(map(debt_to_proto, window.debts()))
+    message.settled_debts.extend(map(debt_to_proto, settled))
+    for debt, decision in (await read_settlements(state, settled)).items():
+        message.settlements.append(settlement_to_proto(debt, decision))
     return message
-
-
-def _debt(debt: Debt, error: str = "") -> pb.Debt:
-    amount = str(debt.amount_minor)
-    return pb.Debt(
-        debtor=debt.debtor, creditor=debt.creditor, amount_minor=amount, currency=debt.currency, error=error
-    )

@@ -8,7 +8,7 @@ from collections.abc import Awaitable
 from typing import NamedTuple
 
 from interbank import ClientError, PermissionDenied, Unauthenticated
-from interbank.v1 import bank_statement_pb2, payout_pb2
+from interbank.v1 import bank_statement_pb2, payout_pb2, settlement_pb2
 from nodes.presentation import payouts
 from nodes.telemetry.warning_codes import WarningCode
 from nodes.web.base.sessions import Session
@@ -17,6 +17,7 @@ from nodes.web.staff.state import StaffConsole
 SCREENS: dict[str, str] = {
     WarningCode.SHORTFALL: "/reconciliation",
     WarningCode.MONTH_UNSIGNED: "/reconciliation",
+    WarningCode.DEBT_OVERDUE: "/settlement#debts",
     WarningCode.BANK_STATEMENT_OVERDUE: "/top-ups",
     WarningCode.MAIL_REJECTED: "/users#rejected",
     WarningCode.PAYOUT_MISMATCH: "/payouts",
@@ -39,8 +40,9 @@ class Task(NamedTuple):
 
 
 async def find_tasks(console: StaffConsole, session: Session) -> list[Task]:
-    """Return the unmatched transfers and the payouts that wait. A check that fails is itself a task."""
+    """Return the open debts, unmatched transfers and payouts that wait. A check that fails is itself a task."""
     found = await asyncio.gather(
+        _or_unknown(_find_debts(console, session), "The debts between the banks", "/settlement"),
         _or_unknown(_find_transfers(console, session), "The unmatched transfers", "/top-ups"),
         _or_unknown(_find_runs(console, session), "The payout runs", "/payouts"),
         *(
@@ -58,6 +60,21 @@ async def _or_unknown(check: Awaitable[list[Task]], subject: str, path: str) -> 
         raise
     except ClientError:
         return [Task(f"{subject} cannot be checked at the moment", path)]
+
+
+async def _find_debts(console: StaffConsole, session: Session) -> list[Task]:
+    if len(console.config.banks) < 2:
+        return []
+    listed = await session.call(console, settlement_pb2.GetPositionsRequest(), _TIMEOUT_S)
+    if not (count := listed.open_debt_count):
+        return []
+    oldest = listed.open_debts[0].window
+    if count == sum(debt.window == oldest for debt in listed.open_debts):
+        debts = "1 open debt" if count == 1 else f"{count:,} open debts"
+        return [Task(f"Window {oldest} is closed and has {debts}", f"/settlement/{oldest}")]
+    return [
+        Task(f"{count:,} debts of closed windows are open, the oldest in window {oldest}", "/settlement#debts")
+    ]
 
 
 async def _find_transfers(console: StaffConsole, session: Session) -> list[Task]:

@@ -9,6 +9,7 @@ from fastapi import APIRouter, Depends, Request, Response
 
 from interbank import OutcomeUnknown, Unavailable
 from interbank.v1.operator_pb2 import AuthorizeOverviewRequest, GetFiguresRequest, GetFiguresResponse
+from interbank.v1.settlement_pb2 import GetPositionsRequest
 from nodes.health.status import (
     count_in_doubt,
     describe_backup,
@@ -57,7 +58,7 @@ async def overview(request: Request, console: CurrentStaffConsole) -> Response:
 
 @router.get("/overview/figures/live")
 async def figures_stream(request: Request, console: CurrentStaffConsole, session: CurrentSession) -> Response:
-    """Stream the sales, the top-ups, the money outstanding and the number of members."""
+    """Stream the sales, the top-ups, the money outstanding, the number of members and the banks' positions."""
     due_s = 0.0
 
     async def fragment() -> str:
@@ -65,12 +66,13 @@ async def figures_stream(request: Request, console: CurrentStaffConsole, session
         due_s = time.monotonic() + _FIGURES_INTERVAL_S
         try:
             figures = await session.call(console, GetFiguresRequest())
+            positions = dict((await session.call(console, GetPositionsRequest())).positions)
             missing = "Still counting"
             if len(figures.days) <= 1:  # The gateway counts only while it is being asked.
                 due_s = 0.0
         except (Unavailable, OutcomeUnknown):
-            figures, missing = GetFiguresResponse(), "The gateway does not respond"
-        return render(request, "figures.html.j2", figures=figures, missing=missing)
+            figures, positions, missing = GetFiguresResponse(), {}, "The gateway does not respond"
+        return render(request, "figures.html.j2", figures=figures, positions=positions, missing=missing)
 
     return await live(request, fragment, _REFRESH_INTERVAL_S, lambda: time.monotonic() >= due_s)
 

@@ -26,6 +26,7 @@ from nodes.core.kinds import BALANCE_CHANGES
 from nodes.core.models import Kind, Outcome
 from nodes.http_server.statements import RowPages, download_csv
 from nodes.presentation.explain import WITHOUT_PAYER, describe_request_state
+from nodes.presentation.settlement import accounts_as_paid
 from nodes.web.base.amounts import read_amount
 from nodes.web.base.pages import live, page, redirect, render
 from nodes.web.base.periods import read_months
@@ -142,8 +143,10 @@ def _to_row(found: operator_pb2.FoundPayment, zone: ZoneInfo) -> Row:
     state = KINDS[it.kind], OUTCOMES[it.outcome], REASONS[it.reason] if it.reason else ""
     has_moved = int(it.outcome) == Outcome.COMMITTED and int(it.kind) in BALANCE_CHANGES
     moved, stated = Amount(it.amount_minor if has_moved else 0, it.currency), Amount(it.amount_minor, it.currency)
-    payer = "" if KINDS[it.kind] in WITHOUT_PAYER else it.payer_account
-    cells = it.decided_at.ToDatetime(zone), it.payment_id, found.initiator, *state, payer, it.payee_account, moved
+    payer, payee = accounts_as_paid(it)
+    if KINDS[it.kind] in WITHOUT_PAYER:
+        payer = ""
+    cells = it.decided_at.ToDatetime(zone), it.payment_id, found.initiator, *state, payer, payee, moved
     ids = it.transaction_id, it.original_transaction_id, it.request_id, it.mandate_id or it.original_mandate_id
     request_state = describe_request_state(found.payment_request) if found.HasField("payment_request") else ""
     # Without the prefix, a spreadsheet could read 001-002 as a date.

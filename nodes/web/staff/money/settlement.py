@@ -1,4 +1,4 @@
-"""The Settlement screen: positions, net debit caps, and the windows that an operator closes and settles."""
+"""The Settlement screen: positions, net debit caps, open debts, and the windows to close and to settle."""
 
 from typing import Annotated, Any
 from zoneinfo import ZoneInfo
@@ -9,6 +9,7 @@ from interbank import ClientError, DeadlineExceeded, Unavailable
 from interbank.csv_writer import Dialect
 from interbank.deadlines import deadlines
 from interbank.feed import STATEMENT_TIMEOUT_S
+from interbank.names import is_bank_name
 from interbank.v1 import operator_pb2
 from interbank.v1 import settlement_pb2 as pb
 from nodes.http_server.gateway import Proposed
@@ -25,6 +26,7 @@ from nodes.presentation.settlement import (
 )
 from nodes.web.base.pages import live, load_page, page, render, toast
 from nodes.web.base.periods import name_window
+from nodes.web.base.problems import FormError
 from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.staff.state import CurrentStaffConsole, StaffConsole
 from nodes.wire.codec import positions_from_proto
@@ -42,7 +44,7 @@ router = APIRouter(prefix="/settlement")
 async def settlement(
     request: Request, console: CurrentStaffConsole, session: CurrentSession, before: Before = 0
 ) -> Response:
-    """Show the net debit caps, and the settlement windows with numbers below ``before``.
+    """Show the net debit caps, the open debts, and the settlement windows with numbers below ``before``.
 
     The positions may have to wait for a slow bank, so they are sent later through the live stream.
     """
@@ -66,7 +68,7 @@ async def _read_summary(console: StaffConsole, session: Session, before: int) ->
     listed = await session.call(console, pb.ListWindowsRequest(before=before))
     return {
         "before": before,
-        "counters": console.monitor.gateway,
+        "standing": await session.call(console, pb.GetPositionsRequest()),
         "windows": [
             summary_to_json(each) | {"name": name_window(console.config, each)} for each in listed.windows
         ],
@@ -171,4 +173,21 @@ async def settle(
     response = await session.call(console, order, deadlines.settlement_s)
     if remaining := "; ".join(f"{describe_debt(each)}: {each.error}" for each in response.remaining):
         return toast(request, f"not settled yet; send the form again to record the rest. {remaining}", status=503)
+    return load_page(f"/settlement/{number}")
+
+
+@router.post("/{number}/debts", dependencies=[requires_role_for(pb.SettleDebtRequest)])
+async def settle_debt(
+    console: CurrentStaffConsole,
+    session: CurrentSession,
+    number: Number,
+    debt: Annotated[str, Form()] = "",
+    reference: Annotated[str, Form()] = "",
+) -> Response:
+    """Confirm that one ``debt``, written as ``DEBTOR/CREDITOR``, was paid. It is safe to repeat."""
+    debtor, _, creditor = debt.partition("/")
+    if not (is_bank_name(debtor) and is_bank_name(creditor)):
+        raise FormError("choose the debt that has been paid", "debt")
+    order = pb.SettleDebtRequest(number=number, debtor=debtor, creditor=creditor, reference=reference)
+    await session.call(console, order, deadlines.settlement_s)
     return load_page(f"/settlement/{number}")

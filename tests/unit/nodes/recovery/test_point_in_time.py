@@ -289,6 +289,16 @@ def test_the_plan_tells_a_window_that_must_be_settled_again_from_one_that_is_ope
     assert (back.unsettled_windows, back.reopened_debts) == ([1], [Debt(2, "ICICI", "HDFC", 7, "INR")])
 
 
+def test_the_plan_lists_a_debt_that_was_settled_later_although_its_window_was_not(site):
+    with site.running() as nodes:
+        nodes.pay(7)
+        debt = next(close(nodes).debts())
+    with later(site) as nodes:
+        nodes.submit(debt.settlement(bytes(range(16)), "HDFC", "wire"))
+    back = site.recover(to_us=MOMENT_US).step_back
+    assert (back.unsettled_windows, back.unsettled_debts) == ([], [debt])
+
+
 def test_a_passkey_that_only_confirmed_a_providers_login_does_not_become_a_login(site):
     with site.running() as nodes:
         staff = replace(new_user(declare("dave", Role.OPERATOR), "", "eve"), passkeys=WITH_BOTH.passkeys)

@@ -286,7 +286,7 @@ async def test_lines_have_the_references_of_a_payment_and_the_terms_of_other_kin
         references,
         {"expires_at": "1970-01-01T01:23:20.000000Z"},
         {"initiator": "bob", "released_minor": 4},
-        {"window": 1, "debtor": "ICICI", "creditor": "HDFC", "actor": "eve"},
+        {"window": 1, "payer": "@ICICI", "payee": "@HDFC", "debtor": "ICICI", "creditor": "HDFC", "actor": "eve"},
     ]
     for line, fields in zip(read_log(path), expected, strict=True):
         assert fields.items() <= json.loads(line).items()

@@ -158,6 +158,13 @@ COMMANDS = {
         "number": ("", "number: 7"),
         "--reference": ("", 'reference: "RTGS"'),
     }),
+    "settlement confirm": Command("7 icici hdfc --reference RTGS", "SettleDebtRequest", {
+        **BY,
+        "number": ("", "number: 7"),
+        "debtor": ("", 'debtor: "ICICI"'),
+        "creditor": ("", 'creditor: "HDFC"'),
+        "--reference": ("", 'reference: "RTGS"'),
+    }),
     "settlement mark": Command("E1 --reason why", "ResolveTransferRequest", {
         **BY,
         **REASON,

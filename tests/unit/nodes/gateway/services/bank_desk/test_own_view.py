@@ -1,108 +1,24 @@
 """What each of three banks sees of its own business, through its commands and a gateway without a network."""
 
-import asyncio
 import csv
 import io
 import json
 from collections import Counter
-from contextlib import nullcontext
-from uuid import uuid4
 
 import pytest
-from click.testing import CliRunner
 from msgspec.structs import replace
 
-from interbank.names import Identity, PeerKind, format_transaction_id
+from interbank.names import format_transaction_id
 from interbank.v1 import member_bank_pb2 as pb
-from interbank.v1 import settlement_pb2
 from nodes.common.clock import clock
-from nodes.common.local_time import set_zone
 from nodes.core.closed_loop.short_references import short_reference
 from nodes.core.history.step_back import take_settings_back
-from nodes.core.models import BY_OPERATOR, Consent, Kind, Transaction
 from nodes.core.users.registry import Bank, RegistryChange
-from nodes.gateway.services.bank_desk.service import MemberBankService
-from nodes.gateway.services.settlement.service import SettlementService
-from nodes.rpc.calls import find_method
-from nodes.rpc.context import Caller, set_caller
 from nodes.rpc.errors import InvalidArgument, NotFound
-from orchestrator.cli.bank.group import bank as bank_group
 from tests.support.fake_admin import FakeAdmin
-from tests.support.gateway.engine import OPERATOR
-from tests.support.gateway.funding import LedgerConnection
-from tests.support.registry import banks_request
+from tests.support.gateway.scheme import scheme as scheme
 
-BANKS = {name: Bank(name) for name in ("HDFC", "ICICI", "SBI")}
 FORMULA = "=cmd|' /C calc'!A0 \u2066rent"
-
-
-class Scheme:
-    """alice and bob each have 1,000 at each of three banks."""
-
-    def __init__(self, gateway, monkeypatch):
-        self.gateway, self._monkeypatch = gateway, monkeypatch
-        parts = gateway.engine, gateway.audit
-        self._service = MemberBankService(*parts, gateway.access, gateway.submitter)
-        self._settlement = SettlementService(*parts, gateway.submitter)
-
-    async def submit(self, transaction):
-        await self.gateway.engine.pay(transaction, Consent("", b"", clock.now_us()))
-        return transaction
-
-    async def pay(self, payer, payee, amount_minor, memo="", kind=Kind.PAYMENT):
-        accounts = *payer.split("@"), *payee.split("@")
-        return await self.submit(Transaction(uuid4().bytes, *accounts, amount_minor, "INR", memo, kind))
-
-    async def reverse(self, payment):
-        accounts = payment.payee, payment.payee_bank, payment.payer, payment.payer_bank
-        terms = payment.amount_minor, "INR", "suspected of fraud", Kind.REFUND, payment.key, BY_OPERATOR
-        return await self.submit(Transaction(uuid4().bytes, *accounts, *terms, actor="eve"))
-
-    async def declare(self, name, **settings):
-        await self.gateway.call("ApplyBanks", banks_request(BANKS | {name: Bank(name, **settings)}))
-
-    async def close(self, number):
-        set_caller(OPERATOR)
-        await self._settlement.CloseWindow(settlement_pb2.CloseWindowRequest(number=number, actor="eve"), None)
-
-    async def settle(self, number):
-        set_caller(OPERATOR)
-        request = settlement_pb2.SettleWindowRequest(number=number, actor="eve", reference="wire")
-        assert not (await self._settlement.SettleWindow(request, None)).remaining
-
-    async def call(self, bank, request):
-        set_caller(Caller(Identity("payments.local", PeerKind.BANK, bank), "thumbprint", None))
-        return await getattr(self._service, find_method(type(request)).name)(request, None)
-
-    async def listed(self, bank, **filters):
-        page = await self.call(bank, pb.ListBankPaymentsRequest(**filters))
-        return [payment.transaction_id for payment in page.payments]
-
-    async def run(self, bank, *arguments, exit_code=0):
-        """Return the output of a subcommand of `cluster bank`."""
-        loop, client = asyncio.get_running_loop(), FakeAdmin()
-        client.call = lambda request, _=None: asyncio.run_coroutine_threadsafe(
-            self.call(bank, request), loop
-        ).result()
-        self._monkeypatch.setattr("orchestrator.cli.bank.payments.connect", lambda **_: nullcontext(client))
-        result = await asyncio.to_thread(CliRunner().invoke, bank_group, arguments, catch_exceptions=False)
-        assert result.exit_code == exit_code, result.output
-        return result.stdout
-
-    async def items(self, bank, *arguments):
-        return json.loads(await self.run(bank, "payments", *arguments, "-o", "json"))["items"]
-
-
-@pytest.fixture
-async def scheme(administered, tmp_path, monkeypatch):
-    await administered.start()
-    await administered.apply([], BANKS)
-    for name in ("alice", "bob"):
-        await administered.add(name, accounts=[{"bank": bank} for bank in BANKS])
-    for name in BANKS:
-        await LedgerConnection(name, tmp_path).connect(administered)
-    yield Scheme(administered, monkeypatch)
-    set_zone(None)
 
 
 def id_of(transaction):

@@ -27,7 +27,9 @@ from nodes.core.consent import fingerprint
 from nodes.core.follow_ons import refund_of
 from nodes.core.models import Consent, Kind, Transaction
 from nodes.core.roles import Role
+from nodes.core.totals import Flow
 from nodes.gateway.services.proposals.gate import may_need_approval
+from nodes.gateway.services.settlement.debts import Settler
 from nodes.storage.gateway_tables import delete_payouts, save_bank_transfers, save_payouts
 from tests.support.gateway.action_examples import load_examples
 from tests.support.gateway.bank_statements import IBAN as REAL_IBAN
@@ -42,15 +44,16 @@ IBAN, OTHER_IBAN = "DE02120300000000202051", "NL91ABNA0417164300"
 BY_ROOT = {"actor": "root", "reason": "why"}
 STALL, CASHIER = {"name": "Stall"}, {"name": "Desk", "is_cashier": True, "float_minor": 2 * OPENING_MINOR}
 BOB = {"name": "bob", "balances": [{"bank": "HDFC", "amount_minor": OPENING_MINOR}]}
+DEBT = {"number": 1, "debtor": "ICICI", "creditor": "HDFC", "reference": "wire"}
 KEYED = {"idempotency_key": "form", **AS_DAVE}
 
 
 class Stage:
     """A `Desk` whose banks keep real ledgers. bob is a member of HDFC, who has asked for a payout to `IBAN`."""
 
-    def __init__(self, desk, bank, monkeypatch):
+    def __init__(self, desk, bank, monkeypatch, folder):
         self.desk, self.gateway, self.bank, self.monkeypatch = desk, desk.gateway, bank, monkeypatch
-        self.propose = desk.propose
+        self.propose, self.folder = desk.propose, folder
 
     async def run(self, method, request=None, /, **fields):
         """Make a change with the operator's certificate."""
@@ -103,7 +106,7 @@ class Stage:
 async def stage(desk, tmp_path, monkeypatch):
     bank = LedgerConnection("HDFC", tmp_path)
     await bank.connect(desk.gateway)
-    stage = Stage(desk, bank, monkeypatch)
+    stage = Stage(desk, bank, monkeypatch, tmp_path)
     await stage.enter_iban(IBAN)
     yield stage
     await bank.state.store.close()
@@ -176,6 +179,20 @@ async def resize_float(stage):
 
 async def close_window(stage):
     await stage.run("CloseWindow", number=1, actor="root")
+
+
+async def owe_two_debts(stage):
+    """ICICI and SBI owe HDFC money for window 1. Only ICICI is connected."""
+    await LedgerConnection("ICICI", stage.folder).connect(stage.gateway)
+    flows = stage.gateway.engine.coordinator.totals.flows
+    flows.update(ICICI={"HDFC": Flow("INR", 1, 5)}, SBI={"HDFC": Flow("INR", 1, 7)})
+    await close_window(stage)
+
+
+async def confirm_as_creditor(stage):
+    gateway = stage.gateway
+    settler = Settler(gateway.engine, gateway.audit, gateway.submitter, OPERATOR, actor="HDFC", reference="own")
+    await settler.settle_debt(1, "ICICI", "HDFC")
 
 
 async def settle_window(stage):
@@ -394,6 +411,7 @@ STORIES = [
         of("SetPayoutDestination", become_stall, user="bob", iban=OTHER_IBAN, holder="Bob", **AS_DAVE),
         [become_cashier],
     ),
+    ("SettleDebt", of("SettleDebt", owe_two_debts, **DEBT), [confirm_as_creditor, settle_window]),
     ("SettleWindow", of("SettleWindow", close_window, number=1, reference="wire"), [settle_window]),
     ("SignReconciliation", of_example("SignReconciliation"), [add_a_late_debit, sign_the_same]),
     ("StartPayoutRun", propose_run, [change_iban, remove_iban, become_stall]),
@@ -434,6 +452,23 @@ async def test_the_page_of_an_outdated_proposal_is_cancelled_even_after_a_restar
     await stage.desk.restart()
     await change_iban(stage)
     assert (await stage.open(proposal)).state == pb.PROPOSAL_STATE_CANCELLED
+
+
+async def test_a_proposal_to_settle_a_window_drops_a_debt_that_its_creditor_has_confirmed(stage):
+    await owe_two_debts(stage)
+    proposal = await stage.propose("SettleWindow", number=1, reference="wire")
+    await confirm_as_creditor(stage)
+    left = await stage.open(proposal)
+    assert left.state == pb.PROPOSAL_STATE_WAITING
+    assert ["ICICI" in str(it.details) for it in (proposal, left)] == [True, False]
+
+
+async def test_settling_one_debt_leaves_the_proposal_for_another_waiting(stage):
+    await owe_two_debts(stage)
+    other = await stage.propose("SettleDebt", **DEBT | {"debtor": "SBI"})
+    await stage.accept(await stage.propose("SettleDebt", **DEBT))
+    assert (await stage.open(other)).state == pb.PROPOSAL_STATE_WAITING
+    assert (await stage.desk.call(stage.desk.dave, "SettleDebt", **DEBT)).replayed
 
 
 async def test_sending_the_form_again_replaces_an_outdated_proposal(stage):
