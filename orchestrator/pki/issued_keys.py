@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from msgspec import DecodeError, Struct, json
 
-from interbank.tls import CertificateError, certificate_identity, load_revocations
+from interbank.tls import CertificateError, RevocationList, certificate_identity, load_revocations
 from nodes.common.files import atomic_write
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.x509 import load_certificates, valid_from
@@ -53,9 +53,15 @@ def learn_keys(folder: ClusterFolder, certificates: Iterable[x509.Certificate] =
         record_keys(folder, certificates)
 
 
-def is_key_revoked(folder: ClusterFolder, key: CertificatePublicKeyTypes) -> bool:
-    """Return whether a certificate for ``key`` was revoked, under any name. Raises `CertificateError`."""
-    revoked_before = {identity.uri: before for identity, before in load_revocations(folder.revoked).items()}
+def is_key_revoked(
+    folder: ClusterFolder, key: CertificatePublicKeyTypes, *, assuming: RevocationList | None = None
+) -> bool:
+    """Return whether a certificate for ``key`` was revoked, under any name. Raises `CertificateError`.
+
+    The revocations in ``assuming`` are used instead of the folder's list.
+    """
+    revoked = assuming or load_revocations(folder.revoked)
+    revoked_before = {identity.uri: before for identity, before in revoked.items()}
     key_sha256 = _hash_key(key)
     return any(
         issued.key_sha256 == key_sha256 and issued.valid_from < revoked_before.get(issued.identity, 0)

@@ -20,8 +20,10 @@ from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
 from nodes.security.private_keys import generate_key, key_pem, signing_request
 from orchestrator.config.topology import ClusterConfig
-from orchestrator.pki.certificates import LeafSpec, leaf_names, next_start, sign_certificate
-from orchestrator.pki.x509 import BACKDATE, KeyPair, PublicKey, certificate_pem
+from orchestrator.pki.certificates import REVOKED_KEY, LeafSpec, leaf_names, next_start, sign_certificate
+from orchestrator.pki.issued_keys import is_key_revoked
+from orchestrator.pki.revocation import revoke_before
+from orchestrator.pki.x509 import BACKDATE, KeyPair, PublicKey, certificate_pem, load_pair, valid_from
 
 _RSA_BITS_MIN = 2048
 _CURVES = ec.SECP256R1, ec.SECP384R1
@@ -87,11 +89,14 @@ def public_key_of(request: x509.CertificateSigningRequest) -> PublicKey:
     return key
 
 
-def sign_request(config: ClusterConfig, leaf: LeafSpec, ca: KeyPair, source: Path, target: Path) -> None:
+def sign_request(config: ClusterConfig, leaf: LeafSpec, ca: KeyPair, source: Path, target: Path) -> int:
     """Write a certificate for the request in ``source`` to ``target``. Raises `CommandError`.
 
     The new certificate and the request replace the certificate and the key in the cluster's directory. That does
     not happen if local commands need the key, or if the directory is an operator's copy.
+
+    If the replaced key is a bank's or a client's, its certificates are revoked, because backups of the keys and
+    exports still contain it. Returns the Unix time before which they are revoked, or 0 if nothing was revoked.
     """
     try:
         request = read_request(source.read_bytes(), leaf)
@@ -99,6 +104,8 @@ def sign_request(config: ClusterConfig, leaf: LeafSpec, ca: KeyPair, source: Pat
         raise CommandError(f"{source} was not signed: {error}") from None
     key = public_key_of(request)
     is_recorded = leaf.name not in _USED_IN_THE_FOLDER and not config.is_operator_copy
+    revoked_before = _revoke_held_key(config, leaf, key) if is_recorded else 0
+    leaf = leaf._replace(revoked_before=max(leaf.revoked_before, revoked_before))
     # A certificate that is not stored here must start before any later one, so that `rotate --revoke` covers it.
     early = max(int(time.time() - BACKDATE.total_seconds()) - 1, leaf.revoked_before)
     pem = certificate_pem(sign_certificate(leaf, ca, key, next_start(leaf) if is_recorded else early))
@@ -109,3 +116,24 @@ def sign_request(config: ClusterConfig, leaf: LeafSpec, ca: KeyPair, source: Pat
         atomic_write(leaf.request, request.public_bytes(serialization.Encoding.PEM))
         atomic_write(leaf.certificate, pem, mode=0o644)
         leaf.key.unlink(missing_ok=True)
+    return revoked_before
+
+
+def _revoke_held_key(config: ClusterConfig, leaf: LeafSpec, new_key: PublicKey) -> int:
+    """Revoke the certificates for the keys that this directory has made for somebody else, as in `sign_request`.
+
+    This precedes the signing, so that repeating an interrupted command cannot revoke the new key.
+    """
+    held = load_pair(leaf.certificate, leaf.key)
+    if held is None or leaf.name not in (*config.banks, *config.clients):
+        return 0
+    before = valid_from(held.certificate) + 1
+    if is_key_revoked(config.folder, new_key):
+        raise CommandError(f"{leaf.name} cannot be given a certificate: {REVOKED_KEY}")
+    if is_key_revoked(config.folder, new_key, assuming={leaf.identity: before}):
+        raise CommandError(
+            f"the request has a key of an earlier certificate of {leaf.name}, which signing would revoke:"
+            f" {_NEW_REQUEST}"
+        )
+    revoke_before(config.folder, leaf.identity, before)
+    return before

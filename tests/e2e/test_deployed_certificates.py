@@ -93,7 +93,10 @@ def test_a_revocation_reaches_a_gateway_and_a_bank_that_were_down(cluster):
     done = json.loads(cluster.run("certs", "revoke", "till", "-o", "json").stdout)
     assert (done["confirmed"], done["unreachable"]) == (["ICICI", "api", "console"], ["gateway", "HDFC"])
     cluster.start("gateway", "HDFC")
-    wait_until(lambda: cluster.revoked_at("gateway") == cluster.revoked_at("HDFC") == {"till"}, "the list spreads")
+    wait_until(
+        lambda: cluster.revoked_at("gateway") == cluster.revoked_at("HDFC") == {"ICICI", "till"},
+        "the list spreads",
+    )
 
 
 @pytest.mark.ci
@@ -111,7 +114,7 @@ def test_a_restored_folder_withdraws_nothing_and_fails_if_a_reachable_node_does_
     assert command.returncode == 1
     assert "console has not confirmed the revocation list" in errors
     assert "confirmed by gateway, HDFC, ICICI, api" in errors
-    assert cluster.revoked_at("gateway") == {"till", "shop"}
+    assert cluster.revoked_at("gateway") == {"ICICI", "till", "shop"}
     assert "till" in cluster.config.folder.revoked.read_text()
 
 

@@ -119,7 +119,7 @@ def test_a_revocation_reaches_the_pods_through_kubectl_and_updates_the_exported_
     mark_deployed(cluster.config.folder, Deployment("kubernetes", export="systemd", namespace="payments"))
     path = f"{tmp_path}:{os.environ['PATH']}"
     cluster.run("certs", "rotate", "HDFC", "api", "operator", "--revoke", PATH=path)
-    assert cluster.revoked_at("gateway") == {"HDFC", "api", "operator"}
+    assert cluster.revoked_at("gateway") == {"HDFC", "ICICI", "api", "operator"}
     cluster.inside("audit")
     cluster.stop("api")
     assert "not reached: api" in cluster.run("certs", "revoke", "till", PATH=path).stderr

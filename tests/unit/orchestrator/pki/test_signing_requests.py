@@ -6,10 +6,11 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
+import yaml
 from cryptography import x509
 
 from interbank.names import PeerKind
-from interbank.tls import CertificateError, TlsFiles, load_tls
+from interbank.tls import CertificateError, TlsFiles, certificate_identity, is_revoked, load_revocations, load_tls
 from nodes.common.errors import CommandError
 from nodes.security.private_keys import signing_request
 from orchestrator.backup.configuration import copy_configuration
@@ -22,7 +23,7 @@ from orchestrator.pki.certificates import ensure_certificates, require_local_key
 from orchestrator.pki.revocation import resolve_identity, revoke_all
 from orchestrator.pki.rotation import select_leaves
 from orchestrator.pki.signing_requests import create_request, sign_request
-from orchestrator.pki.x509 import get_extension, load_certificate
+from orchestrator.pki.x509 import get_extension, load_certificate, valid_from
 from tests.support.tools import require_programs
 
 P256 = "-newkey ec -pkeyopt ec_paramgen_curve:P-256"
@@ -206,3 +207,36 @@ def test_the_folder_keeps_its_own_key_when_another_operator_gets_a_certificate(c
     load_tls(TlsFiles(folder.ca_certificate, sign(config, request, "operator"), key), kind=PeerKind.OPERATOR)
     assert not list(ensure_certificates(config))
     assert folder.key("operator").exists()
+
+
+def is_revoked_now(folder, certificate):
+    return is_revoked(load_revocations(folder.revoked), certificate_identity(certificate), valid_from(certificate))
+
+
+@pytest.mark.parametrize(
+    ("name", "revokes"), [("SBI", True), ("till", True), ("gateway", False), ("shell", False)]
+)
+def test_signing_revokes_the_keys_that_the_operator_has_held_for_somebody_else(
+    config, tmp_path, run, name, revokes
+):
+    folder = config.folder
+    folder.config.write_text(yaml.safe_dump(yaml.safe_load(folder.config.read_text()) | {"clients": ["till"]}))
+    list(ensure_certificates(config := load_config(folder.config)))
+    held = [load_certificate(folder.certificate(name))]
+    held.append(certificates.issue_leaf(*select_leaves(config, [name]), load_authority(folder)))
+    signed = []
+    for host in ("first", "second"):  # such as two replicas, of which neither may revoke the other
+        _, request = create_request(name, tmp_path / host)
+        for _ in range(2):
+            assert run("certs", "sign", name, str(request)).code == 0
+            signed.append(load_certificate(request.with_suffix(".crt")))
+    assert [is_revoked_now(folder, certificate) for certificate in held] == [revokes, revokes]
+    assert not any(is_revoked_now(folder, certificate) for certificate in signed)
+    assert not list(ensure_certificates(config))
+
+
+def test_a_request_with_the_key_that_the_operator_holds_is_refused_and_revokes_nothing(config, tmp_path):
+    exported = Path(shutil.copy(config.folder.key("SBI"), tmp_path))
+    with pytest.raises(CommandError, match="signing would revoke"):
+        sign(config, request_with(exported, "SBI"))
+    assert not load_sbi(config.folder, config.folder.key("SBI")).is_revoked
