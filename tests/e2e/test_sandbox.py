@@ -356,6 +356,12 @@ def test_a_bad_fault_header_is_refused_with_the_valid_names(http, path, names):
     assert all(name in refused.json()["detail"] for name in FAULTS)
 
 
+def test_a_payment_file_with_a_fault_header_is_told_to_order_the_fault_in_advance(http):
+    refused = http.post("/v1/payment_files", content=b"<Document/>", headers={"Test-Fault": "response-lost"})
+    assert refused.status_code == 400
+    assert "/v1/test/faults" in refused.json()["detail"]
+
+
 # The remaining tests advance the time that all tests in this file share.
 
 

@@ -160,10 +160,20 @@ def refuse_bad_header(request: Request) -> Problem | None:
     if len(names) > 1 or names[0] not in list(PaymentFault):
         return invalid_request((_HEADER, f"must name exactly one fault; {_NAMES}"))
     if names[0] not in _faults_for(request):
-        lost = PaymentFault.RESPONSE_LOST
-        rule = f"applies only to a request that moves money, or as {lost} to a new payment request"
-        return invalid_request((_HEADER, f"{rule}; {_NAMES}"))
+        return invalid_request((_HEADER, f"{_explain_no_fault(request)}; {_NAMES}"))
     return None
+
+
+def _explain_no_fault(request: Request) -> str:
+    if request.scope["path"] == "/v1/payment_files":
+        return (
+            "selects one transaction by the request's idempotency key, but each payment in a file has its own key:"
+            " order the fault in advance with POST /v1/test/faults and the payer as `user`"
+        )
+    return (
+        "applies only to a POST that makes a single payment, refund, authorization, capture or void, or that"
+        f" approves or declines a payment request, and as {PaymentFault.RESPONSE_LOST} to a new payment request"
+    )
 
 
 async def run_with_fault(sandbox: Sandbox, request: Request, send: Callable[[], Awaitable[Response]]) -> Response:
