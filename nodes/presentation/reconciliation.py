@@ -251,7 +251,10 @@ class Report:
         """A sentence that compares what is held with what is owed."""
         surplus_minor, amount = self.figures.surplus_minor, self._format(abs(self.figures.surplus_minor))
         if not self.figures.first_date and surplus_minor < 0:
-            if self.amounts_minor["other_deposits"]:
+            has_cash = self.amounts_minor["cash_in_office"] or self.amounts_minor["cash_in_drawers"]
+            # A bank in a scheme keeps its real money outside the cluster, so all its deposits are made by hand.
+            is_in_scheme = len(self.figures.banks) > 1 and not (self.figures.iban or has_cash)
+            if self.amounts_minor["other_deposits"] and not is_in_scheme:
                 return (
                     f"You owe {amount} more than the cash covers. Check each item under"
                     f' "{LINES["other_deposits"].label}", because one that nobody can explain may be forged.'

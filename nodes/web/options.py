@@ -130,7 +130,7 @@ _page_options = combine_options(
         type=normalize_bank,
         multiple=True,
         metavar="NAME",
-        help="A bank that the forms offer. Repeat this option for each bank.",
+        help="A bank that the forms offer until the gateway has reported its banks. Repeat this option for each.",
     ),
     click.option(
         "--monthly-windows",

@@ -327,6 +327,8 @@ def test_staff_meet_no_protocol_and_no_command_and_can_pay_out_on_a_phone(cluste
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), name
         assert_accessible(page)
 
+    add_stall(cluster, "1", is_cashier=True)  # Banks with neither a cashier nor an IBAN are offered no payouts.
+    wait_until(lambda: cluster.dave.get("/users").select("nav [href='/payouts']"), "the menu's payouts")
     stall = add_stall(cluster, "10", "Campus Café")
     sale, window = sell(cluster, stall, "6.90"), close_window(cluster)
     page = open_page(cluster, "dave", viewport={"width": 390, "height": 700})

@@ -665,6 +665,7 @@ class GatewayStatus(google.protobuf.message.Message):
     BALANCE_CHECK_DETAILS_FIELD_NUMBER: builtins.int
     UNCHECKED_BANKS_FIELD_NUMBER: builtins.int
     UNCHECKED_FOR_MS_FIELD_NUMBER: builtins.int
+    IS_SWITCH_ONLY_FIELD_NUMBER: builtins.int
     epoch: builtins.int
     """The gateway's current epoch. The epoch is a counter that increases each time the gateway starts or a new
     leader takes over.
@@ -714,6 +715,10 @@ class GatewayStatus(google.protobuf.message.Message):
     unchecked_for_ms: builtins.int
     """If `unchecked_banks` is not empty, the time since a balance check last read every bank, in milliseconds. If no
     check has done so, this is the time since the gateway started.
+    """
+    is_switch_only: builtins.bool
+    """True if the cluster only switches payments between banks, and so has no real money of its own to reconcile or
+    to pay out. That is the case if it has several banks, none of them has an IBAN, and it has never had a cashier.
     """
     @property
     def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankConnectionStatus]:
@@ -782,8 +787,9 @@ class GatewayStatus(google.protobuf.message.Message):
         balance_check_details: builtins.str = ...,
         unchecked_banks: collections.abc.Iterable[builtins.str] | None = ...,
         unchecked_for_ms: builtins.int = ...,
+        is_switch_only: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["balance_check", b"balance_check", "balance_check_age_ms", b"balance_check_age_ms", "balance_check_details", b"balance_check_details", "balance_check_error", b"balance_check_error", "balance_check_failed", b"balance_check_failed", "banks", b"banks", "committed", b"committed", "currency", b"currency", "daily_limits", b"daily_limits", "declined", b"declined", "declined_by_cap", b"declined_by_cap", "declined_by_user_limit", b"declined_by_user_limit", "diverged_banks", b"diverged_banks", "durations", b"durations", "durations_sum_us", b"durations_sum_us", "epoch", b"epoch", "in_flight", b"in_flight", "net_debit_caps", b"net_debit_caps", "newest_proposal_us", b"newest_proposal_us", "opening_banks", b"opening_banks", "second_approver", b"second_approver", "unchecked_banks", b"unchecked_banks", "unchecked_for_ms", b"unchecked_for_ms", "users_near_daily_limit", b"users_near_daily_limit", "waiting_proposals", b"waiting_proposals"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["balance_check", b"balance_check", "balance_check_age_ms", b"balance_check_age_ms", "balance_check_details", b"balance_check_details", "balance_check_error", b"balance_check_error", "balance_check_failed", b"balance_check_failed", "banks", b"banks", "committed", b"committed", "currency", b"currency", "daily_limits", b"daily_limits", "declined", b"declined", "declined_by_cap", b"declined_by_cap", "declined_by_user_limit", b"declined_by_user_limit", "diverged_banks", b"diverged_banks", "durations", b"durations", "durations_sum_us", b"durations_sum_us", "epoch", b"epoch", "in_flight", b"in_flight", "is_switch_only", b"is_switch_only", "net_debit_caps", b"net_debit_caps", "newest_proposal_us", b"newest_proposal_us", "opening_banks", b"opening_banks", "second_approver", b"second_approver", "unchecked_banks", b"unchecked_banks", "unchecked_for_ms", b"unchecked_for_ms", "users_near_daily_limit", b"users_near_daily_limit", "waiting_proposals", b"waiting_proposals"]) -> None: ...
 
 Global___GatewayStatus: typing_extensions.TypeAlias = GatewayStatus
 

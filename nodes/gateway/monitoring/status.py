@@ -21,6 +21,7 @@ class GatewayStatusReporter:
     balance_monitor: BalanceMonitor
     describe_access: Callable[[pb.GetStatusResponse], None] = lambda _: None
     list_task_warnings: Callable[[], Iterable[NodeWarning]] = tuple
+    is_switch_only: Callable[[], bool] = lambda: False
     is_ready: bool = False
 
     def describe(self, status: pb.GetStatusResponse) -> None:
@@ -69,6 +70,7 @@ class GatewayStatusReporter:
                 clock_error_s=verdict.wrong_banks.get(connection.name, 0) / 1_000_000,
             )
         gateway.diverged_banks.extend(each.name for each in connections if each.divergence)
+        gateway.is_switch_only = self.is_switch_only()
         self.describe_access(status)
         for warning in self.list_task_warnings():
             add_warning(status, warning.code, warning.text, warning.subject)

@@ -130,13 +130,15 @@ def render(request: Request, template: str, **context: object) -> str:
     """Render a template to a string.
 
     In addition to ``context``, the template can use ``config``, ``waiting_proposals``, ``has_doubts``, ``path``,
-    ``session``, ``cookie`` and ``browser_language``, which can differ from the language of a page for staff.
+    ``is_switch_only``, ``session``, ``cookie`` and ``browser_language``, which can differ from the language of a
+    page for staff.
     """
     console, session = request.app.state.console, getattr(request.state, "session", None)
     context["cookie"] = getattr(request.state, "cookie", None)
     context["browser_language"] = negotiate(request.headers.get("accept-language", "")).language
     context.setdefault("waiting_proposals", console.waiting_proposals)
     context["has_doubts"] = console.has_doubts
+    context["is_switch_only"] = console.is_switch_only
     templates: jinja2.Environment = request.app.state.templates
     return templates.get_template(template).render(
         config=console.config, path=request.url.path, session=session, **context

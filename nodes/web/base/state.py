@@ -18,13 +18,16 @@ _CACHE_S = 2.0
 """How long the visitors of the approval page share an answer of the gateway. No such answer grants access."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Console:
     """The state of a console process, which all requests share."""
 
     config: ConsoleOptions
+    """The options, in which `nodes.web.base.banks` keeps the banks current."""
     server: WebServer
     gateway: Gateway
+    is_switch_only: bool = field(default=False, kw_only=True)
+    """Whether the cluster has no real money to reconcile or to pay out, as in ``GatewayStatus``."""
     links: LinkWatcher = field(default_factory=LinkWatcher, kw_only=True)
     providers: TTLCache[None, list[str]] = field(default_factory=lambda: TTLCache(1, _CACHE_S), kw_only=True)
     """The login providers that the approval page offers."""

@@ -6,11 +6,13 @@ from typing import NamedTuple
 
 from fastapi import APIRouter, FastAPI, Request, Response
 
+from nodes.common.tasks import first_to_end
 from nodes.http_server.gateway import Gateway, PasskeyPrompt
 from nodes.http_server.problems import EXPECTED_ERRORS
 from nodes.http_server.server import WebServer
 from nodes.rpc.errors import PASSKEY_FIELD
 from nodes.web.base import sessions
+from nodes.web.base.banks import follow_banks
 from nodes.web.base.cookies import APPROVAL_PATH
 from nodes.web.base.forms import FormFailed, respond_to_failed_form
 from nodes.web.base.i18n import with_negotiated_locale
@@ -76,7 +78,7 @@ async def serve_customers(
 ) -> None:
     """Serve only the pages for payers and customers, until ``stop`` is set."""
     console = Console(config, server, gateway)
-    await server.serve(create_app(console, stop, [CUSTOMER_SCREENS]), stop)
+    await first_to_end(server.serve(create_app(console, stop, [CUSTOMER_SCREENS]), stop), follow_banks(console))
 
 
 def create_app(console: Console, stop: asyncio.Event, groups: Sequence[Screens]) -> FastAPI:

@@ -7,6 +7,7 @@ from nodes.common.tasks import first_to_end
 from nodes.core.process_names import GATEWAY
 from nodes.http_server.gateway import Gateway, Proposed
 from nodes.http_server.server import WebServer
+from nodes.web.base.banks import follow_banks
 from nodes.web.customers.app import CUSTOMER_SCREENS, Screens, create_app
 from nodes.web.options import ConsoleOptions
 from nodes.web.staff.cluster import chaos, in_doubt, overview
@@ -77,4 +78,5 @@ async def serve_everyone(config: ConsoleOptions, server: WebServer, gateway: Gat
         }
         monitor, load = Monitor(config, lambda: server.tls), DemoLoad(config, gateway)
         console = StaffConsole(config, server, gateway, replicas, monitor, load)
-        await first_to_end(server.serve(create_app(console, stop, ALL_SCREENS), stop), monitor.run(), load.run())
+        app = create_app(console, stop, ALL_SCREENS)
+        await first_to_end(server.serve(app, stop), monitor.run(), load.run(), follow_banks(console))

@@ -15,7 +15,7 @@ from nodes.web.staff.demo_load import DemoLoad
 from nodes.web.staff.monitor import Monitor
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class StaffConsole(Console):
     """The state of a process that also serves operators and auditors."""
 

@@ -465,10 +465,7 @@ def restart_nodes(
 
 
 def _replan_console(folder: ClusterFolder, name: str, running: Mapping[str, NodeStatus]) -> NodeSpec | None:
-    """Return a console with the options that cluster.yaml now gives it, or None if it must keep its options.
-
-    Its options list the banks, which can be added and retired while the cluster runs.
-    """
+    """Return a console with the options that cluster.yaml now gives it, or None if it must keep its options."""
     with suppress(ConfigError, CommandError):
         refuse_test_settings(config := load_config(folder.config))
         specs = {spec.name: spec for spec in make_plan(config).nodes if spec.name in running}

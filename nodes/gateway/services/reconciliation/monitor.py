@@ -9,7 +9,7 @@ amounts. They inform, and never block a payment.
 
 import asyncio
 import time
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Sequence
 from datetime import date
 from functools import partial
 
@@ -17,7 +17,8 @@ from nodes.common.clock import clock
 from nodes.core.closed_loop.bank_transfers import PAYOUT_FAULTS
 from nodes.core.closed_loop.payouts import UNSETTLED, PayoutState
 from nodes.core.closed_loop.reconciliation import PAYOUT_OPEN_US_MAX, Sections, is_statement_overdue
-from nodes.gateway.batch import ReadState
+from nodes.core.users.registry import User
+from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.live import LiveRegistry
 from nodes.gateway.services.payments.lookup import find_window
@@ -43,6 +44,23 @@ class BooksMonitor:
         self._changes = 0
         self._known_minor: dict[str, int] = {}
         self._texts: dict[tuple[str, WarningCode], str] = {}
+        self._has_cashier: bool | None = None
+        """Whether any user is or was a cashier, or None until the first check has read that."""
+        registry.on_changed.append(self._note_cashiers)
+
+    def is_switch_only(self) -> bool:
+        """Return whether there are several banks, and neither an IBAN nor a cashier brings in real money."""
+        banks = self._registry.banks.values()
+        return len(banks) > 1 and not any(bank.iban for bank in banks) and not self._has_cashier
+
+    def _note_cashiers(self, users: Sequence[User]) -> None:
+        if any(user.merchant and user.merchant.is_cashier for user in users):
+            self._has_cashier = True
+
+    async def _look_for_cashiers(self) -> None:
+        entry = await self._engine.query(_read_head)
+        changes = await self._engine.read(lambda state: state.store.books.read_cashier_changes(entry))
+        self._has_cashier = self._has_cashier or bool(changes)
 
     def note_change(self) -> None:
         """Check soon, because the records of a real account may have changed."""
@@ -77,6 +95,8 @@ class BooksMonitor:
         self._texts = {(bank, code): text for (bank, code), text in self._texts.items() if bank in ibans}
         for bank, iban in ibans.items():
             try:
+                if self._has_cashier is None and self.is_switch_only():
+                    await self._look_for_cashiers()
                 await self._engine.read(partial(self._check_payouts, bank))
                 await self._check_signatures(bank, iban)
                 if iban:
@@ -153,6 +173,10 @@ class BooksMonitor:
     async def _add_up(self, cut: Cut) -> Sections:
         books = await Books.open(self._engine, cut)
         return (await books.add_up(await books.read_unrecorded_balances(self._known_minor), None)).sections()
+
+
+async def _read_head(state: GatewayState) -> int:
+    return state.chain.head.number
 
 
 async def _find_first_use(cut: Cut, state: ReadState) -> date | None:

@@ -94,3 +94,9 @@ def test_a_bank_without_an_iban_shows_the_cash_and_hides_no_amount():
 def test_a_shortfall_needs_a_statement_and_a_month_needs_its_last_day(fields, is_shortfall, lacks_statements):
     found = report(surplus_minor=-1, **fields)
     assert (found.is_shortfall, found.lacks_statements) == (is_shortfall, lacks_statements)
+
+
+@pytest.mark.parametrize(("cash_minor", "is_suspect"), [(0, False), (2, True)])
+def test_the_deposits_of_a_bank_in_a_scheme_are_suspect_only_if_it_takes_cash(cash_minor, is_suspect):
+    found = report({"other_deposits": -5, "cash_in_drawers": cash_minor}, surplus_minor=-5, banks=["A", "B"])
+    assert (LINES["other_deposits"].label in found.verdict) == is_suspect

@@ -567,6 +567,19 @@ async def test_an_initial_balance_is_cash_for_a_cashier_and_another_deposit_afte
     assert await office.lines() == {"MEMBERS": 2007, "REAL_ACCOUNT": 2000, "OTHER_DEPOSITS": -7}
 
 
+async def test_banks_without_an_iban_or_a_cashier_only_switch_payments(administered, tmp_path):
+    office = Office(administered, await start_with_banks(administered, tmp_path))
+    for iban in (IBAN, ""):
+        await office.set_iban(iban)
+        await office.monitor.check()
+        assert office.monitor.is_switch_only() == (not iban)
+    await office.add("desk", merchant={"name": "Desk", "is_cashier": True})
+    restarted = Office(administered, office.banks)
+    await restarted.monitor.check()
+    assert not office.monitor.is_switch_only()
+    assert not restarted.monitor.is_switch_only()
+
+
 async def test_the_two_ways_disagree_if_a_deposit_differs_from_its_entry(office):
     await office.start_account(9000)
     entry = await office.book(20)
