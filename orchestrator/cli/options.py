@@ -25,6 +25,7 @@ from interbank.text_files import decode_file
 from nodes.common.durations import parse_duration
 from nodes.common.errors import CommandError, ConfigError
 from nodes.common.local_time import set_zone
+from orchestrator.cli.remote_directory import refuse_in_remote_directory
 from orchestrator.config.paths import CONFIG_NAME, ClusterFolder, find_config, has_content
 from orchestrator.config.time_zone import read_time_zone
 from orchestrator.install import layout
@@ -48,6 +49,7 @@ _NETWORK_COMMANDS = (
     "certs",
 )
 """These commands need only the operator's certificate and the nodes' addresses."""
+_REMOTE_NODE_COMMANDS = ("status", "logs")
 _SUPERVISOR_COMMANDS = ("ps", "logs", "events", "restart", "chaos", "down")
 _QUICK_COMMANDS = ("status", "ps", "logs", "events", "chaos", "down")
 """In a supervised cluster, these skip `adopt_deadlines`, whose imports are slow. They only ask the supervisor,
@@ -120,6 +122,8 @@ def require_folder(file: Path) -> ClusterFolder:
     Raises `CommandError` if the file is missing, or if the cluster belongs to another user.
     """
     folder = ClusterFolder(file.parent, file.name)
+    if ctx := click.get_current_context(silent=True):
+        refuse_in_remote_directory(folder, ctx.find_root().invoked_subcommand)
     if not file.is_file() and folder.has_data:
         raise CommandError(
             f"{file} is missing, but its directory contains a cluster's data: correct the file name, or put the"
@@ -155,7 +159,10 @@ def adopt_deadlines(folder: ClusterFolder) -> None:
 
 def _open_folder(ctx: click.Context, _: click.Parameter | None, file: Path) -> ClusterFolder:
     """Return the cluster directory, unless the command needs a local cluster and this one was exported."""
-    folder, command = require_folder(file), ctx.find_root().invoked_subcommand
+    folder, command = ClusterFolder(file.parent, file.name), ctx.find_root().invoked_subcommand
+    if command in _REMOTE_NODE_COMMANDS and folder.is_remote_node:
+        return folder
+    folder = require_folder(file)
     deployment = folder.read_deployment()
     if not ctx.resilient_parsing and (deployment or command not in _QUICK_COMMANDS):
         adopt_deadlines(folder)
@@ -175,7 +182,7 @@ def _open_folder(ctx: click.Context, _: click.Parameter | None, file: Path) -> C
         return folder
     if command in (*_NETWORK_COMMANDS, "retire"):
         reach_pods(ctx, folder)
-    if deployment.export and command == "certs" and ctx.command.name in ("renew", "rotate", "revoke"):
+    if deployment.export and command == "certs" and ctx.command.name in ("renew", "rotate", "revoke", "sign"):
         from orchestrator.deploy.operator_files import refresh_export
 
         ctx.call_on_close(lambda: refresh_export(folder, folder.root / deployment.export))
@@ -199,6 +206,7 @@ def reach_pods(ctx: click.Context, folder: ClusterFolder) -> ClusterFolder:
 
 def choose_folder(ctx: click.Context, file: Path, *, may_be_new: bool) -> ClusterFolder:
     """Return the cluster's directory. On a new machine, that is never a cluster above the working directory."""
+    refuse_in_remote_directory(ClusterFolder(file.parent, file.name), ctx.find_root().invoked_subcommand)
     if may_be_new and ctx.get_parameter_source("file") is ParameterSource.DEFAULT:
         file = Path.cwd() / CONFIG_NAME
     return (

@@ -10,11 +10,13 @@ from typing import Any
 import yaml
 
 from interbank.money import EXPONENTS, fold_currency, format_amount, parse_amount
+from interbank.names import split_address
 from interbank.text_files import decode_file
 from interbank.typed_amounts import AmountError, read_amount
 from nodes.common.errors import CommandError, ConfigError
 from orchestrator.config import alert_urls, offsite_address
 from orchestrator.config.cluster_yaml import parse_config
+from orchestrator.config.field_types import SUPERVISED
 from orchestrator.config.paths import CONFIG_NAME, create_files
 from orchestrator.config.schema import (
     AlertsConfig,
@@ -26,6 +28,9 @@ from orchestrator.config.schema import (
 )
 
 _FIRST_BANK_PORT = 60051
+_SECOND_REPLICA_OFFSET = 1000
+"""It is added to the port of a node's first replica, and leaves room for every bank's port."""
+_POSTGRES_ADDRESS = "localhost:5433"
 _STAFF_ADDRESS = "localhost:5081"
 _ALERT_URLS = str(AlertsConfig.model_fields["urls_file"].default)
 _OFFSITE_HINT = "  # offsite: sftp:vault.example.com:payments  # See docs/how-to/backup.md.\n"
@@ -65,6 +70,8 @@ class Installation:
     help_url: str | None
     imprint_url: str | None
     privacy_url: str | None
+    is_replicated: bool = False
+    """Whether the gateway and each bank get two replicas, on a PostgreSQL server that `cluster up` runs."""
 
     def write(self, root: Path) -> list[Path]:
         """Write cluster.yaml, an empty users.json and the files for secrets into ``root``. Return their paths.
@@ -120,13 +127,14 @@ class Installation:
             },
             "alerts": {"urls_file": _ALERT_URLS},
             **({"mail": mail} if mail else {}),
-            "gateway": {"address": GatewayConfig().address, **self._given("commit_log")},
+            **({"postgres": {"address": _POSTGRES_ADDRESS}} if self.is_replicated else {}),
+            "gateway": {**self._place(GatewayConfig().address), **self._given("commit_log")},
             "banks": {
-                bank: {"address": f"localhost:{port}", **bank_settings}
+                bank: {**self._place(f"localhost:{port}"), **bank_settings}
                 for port, bank in enumerate(self.banks, _FIRST_BANK_PORT)
             },
             "settlement": {"close_every": "month"},
-            "api": {"address": ApiConfig().address},
+            "api": {"address": ApiConfig().address, **({"database": SUPERVISED} if self.is_replicated else {})},
             "console": {
                 **self._given("public_url", "staff_public_url"),
                 "trusted_proxies": ["127.0.0.1/32", "::1/128"] if self.public_url else [],
@@ -136,6 +144,13 @@ class Installation:
                 ],
             },
         }
+
+    def _place(self, address: str) -> dict[str, object]:
+        """Return the keys that say where a node runs, given the address of its first process."""
+        if not self.is_replicated:
+            return {"address": address}
+        host, port = split_address(address)
+        return {"replicas": [address, f"{host}:{port + _SECOND_REPLICA_OFFSET}"], "database": SUPERVISED}
 
     def _given(self, *keys: str) -> dict[str, str]:
         given = {key: value.strip() for key in keys if (value := getattr(self, key)) is not None}

@@ -154,6 +154,13 @@ class ClusterFolder:
             or any(self.backups.glob(f"*/{MANIFEST}"))
         )
 
+    @property
+    def is_remote_node(self) -> bool:
+        """Whether `cluster export bank` wrote the directory, which has a start script instead of cluster.yaml."""
+        # A cluster that has lost its cluster.yaml may have a script of that name too.
+        is_cluster = self.config.exists() or self.certificate("operator").exists()
+        return (self.root / "start").is_file() and self.ca_certificate.is_file() and not is_cluster
+
     def has_marker(self, name: str) -> bool:
         """Return whether the file ``name`` contains this directory's path, which is not the case in a copy."""
         with suppress(FileNotFoundError):
@@ -545,7 +552,7 @@ def find_config() -> Path:
 
     A file in a parent directory is ignored if it belongs to another user, because that user would receive the
     passwords that are typed here. The search also ends in a directory that has a cluster's data but has lost its
-    cluster.yaml, because any other choice would act on a different cluster.
+    cluster.yaml, and in the directory of a remote node, because any other choice would act on a different cluster.
     """
     here = Path.cwd()
     for folder in map(ClusterFolder, (here, *here.parents)):
@@ -553,6 +560,8 @@ def find_config() -> Path:
             if folder.config.is_file():
                 if folder.root == here or folder.config.stat().st_uid in (0, os.getuid()):
                     return folder.config
+            elif folder.is_remote_node:
+                return folder.config
             elif folder.has_data:
                 break
     return here / CONFIG_NAME

@@ -75,10 +75,7 @@ def start_and_rebuild_sbi(cluster, host):
 
 def test_up_starts_the_other_nodes_and_explains_what_the_banks_host_needs(cluster):
     done = cluster.run("up")
-    assert (
-        "SBI runs elsewhere: run `cluster export SBI` and copy the exported files to its host, and start it there."
-        in done.stderr
-    )
+    assert "docs/how-to/join.md" in done.stderr
     sbi = cluster.nodes()["SBI"]
     assert (sbi.state, sbi.pid) == ("REMOTE", None)
     assert not (cluster.folder / "state" / "SBI.db").exists()

@@ -211,11 +211,24 @@ def hint(nodes: Nodes) -> str:
         if is_only_banks and any(node.role == "gateway" and node.is_ready for node in nodes):
             return f"{name_command()} recover {min(lost)}"
         return f"{name_command()} down && {name_command()} recover"
-    return f"{name_command()} {next(_hints(nodes))}"
+    return _choose_hint(nodes)
 
 
-def _hints(nodes: Nodes) -> Iterator[str]:
-    """Yield the commands that apply, the most urgent first."""
+def _choose_hint(nodes: Nodes) -> str:
+    if command := next(_urgent_hints(nodes), None):
+        return f"{name_command()} {command}"
+    if absent := find_absent_banks(nodes):
+        return f"{absent[0].name} is down: ask its staff to start it"
+    return f"{name_command()} {next(_other_hints(nodes))}"
+
+
+def find_absent_banks(nodes: Nodes) -> Nodes:
+    """Return the banks that run on their own hosts, have no replicas, and do not respond."""
+    return [node for node in nodes if node.name == node.node and node.state == "REMOTE" and not node.is_responding]
+
+
+def _urgent_hints(nodes: Nodes) -> Iterator[str]:
+    """Yield the commands that matter more than a bank that is down, the most urgent first."""
     if is_down(nodes):
         yield "up"
     if gateway_counters(nodes).get("balance_check_failed"):
@@ -227,10 +240,11 @@ def _hints(nodes: Nodes) -> Iterator[str]:
             yield f"reconcile {node.node}"
         if node.has_warning(WarningCode.CERTIFICATE_REVOKED):
             yield f"certs rotate {node.node}"
-        if node.name == node.node and node.state == "REMOTE" and not node.is_responding:
-            yield f"export {node.name}"
         if any(stale_credentials(node, nodes)):
             yield "certs renew"
+
+
+def _other_hints(nodes: Nodes) -> Iterator[str]:
     if any(days is not None and days < _RENEWAL_DAYS for days in map(certificate_days, nodes)):
         yield "certs rotate"
     if any(node.faults for node in nodes):

@@ -87,7 +87,8 @@ def test_an_unavailable_remote_bank_does_not_fail_up(up_with, state, code):
     remote = node("SBI", state="REMOTE", is_ready=False, is_responding=False)
     result = up_with(node(state=state, is_ready=state == "RUNNING", last_lines=[]), remote, output="json")
     assert result.code == json.loads(result.stdout)["exit_code"] == code
-    assert "run `cluster export SBI`" in result.stderr
+    assert "SBI is down" in result.stderr
+    assert "export" not in result.stderr
 
 
 def test_up_shows_the_reason_for_a_failed_start_once(up_with):
@@ -249,7 +250,8 @@ def test_init_schedules_the_backups_of_an_installation(run, tmp_path, options, d
         "--iban=DE89370400440532013000",
         "--account-holder=Union",
         "--help-url=javascript:0",
-        "--replicated",
+        "--own-ledger",
+        "--no-web",
     ],
 )
 def test_init_names_a_wrong_option_and_writes_nothing(run, tmp_path, mistake):
@@ -283,3 +285,13 @@ def test_init_reads_amounts_as_every_command_does(run, tmp_path):
     assert run(*REAL, "--per-payment=145,50", "--per-day=1.250,00", "--free-ports")[0] == 0
     limits = load_config(next(tmp_path.rglob("cluster.yaml"))).default_limits
     assert limits.to_minor("EUR") == {"per_payment_minor": 14550, "per_day_minor": 125000}
+
+
+def test_init_writes_a_real_installation_with_replicas(run, tmp_path, monkeypatch):
+    monkeypatch.setattr("orchestrator.supervisor.postmaster.find_programs", lambda: None)
+    assert run(*REAL, "--bank=TECH", "--replicated", "--commit-log=log", "--free-ports").code == 0
+    config = load_config(tmp_path / "campus/cluster.yaml")
+    assert {node: len(config.members_of(node)) for node in config.nodes} == {"gateway": 2, "UNI": 2, "TECH": 2}
+    assert {section.database for section in (*config.nodes.values(), config.api)} == {"supervised"}
+    assert (config.second_approver, config.require_staff_passkeys, list(read_users(config))) == (True, True, [])
+    assert run("up", "--dry-run", folder=tmp_path / "campus").code == 0

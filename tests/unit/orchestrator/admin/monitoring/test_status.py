@@ -299,7 +299,10 @@ def test_the_summary_counts_serving_nodes_and_transactions_in_doubt():
         ({"is_ready": False}, "cluster events -f"),
         ({"is_ready": False, "state": "FATAL"}, "cluster up"),
         ({"is_ready": False, **warned("certificate_revoked")}, "cluster certs rotate HDFC"),
-        ({"is_ready": False, "is_responding": False, "state": "REMOTE"}, "cluster export HDFC"),
+        (
+            {"is_ready": False, "is_responding": False, "state": "REMOTE"},
+            "HDFC is down: ask its staff to start it",
+        ),
         ({"is_ready": False, "state": "REMOTE"}, "cluster events -f"),
     ],
 )
@@ -408,7 +411,7 @@ def test_every_warning_fails_status_and_only_those_about_the_nodes_fail_a_start(
         )
         or code in ("backups_unscheduled", "offsite_missing", "repository_check_failed", "not_confined")
         or code == "upgrade_unfinished"
-        or code in ("shortfall", "bank_statement_overdue")
+        or code in ("shortfall", "bank_statement_overdue", "month_unsigned")
         or code.startswith("payout_")
         else 16
     )
