@@ -58,7 +58,7 @@ def pages_with(*languages, but=()):
 @pytest.mark.cluster
 @pytest.mark.timeout(600)
 # The pages that are left out have tests of their own.
-@pages_with("console", "session", "python", but=("incident-response.md", "postgresql.md"))
+@pages_with("console", "session", "python", but=("incident-response.md", "join.md", "postgresql.md"))
 def test_the_examples_of_a_page_work_as_shown(page, tmp_path):
     commands = "".join(block for language, block in code_blocks(page) if language == "console")
     require_programs(*(name for name in ("grpcurl", "jq", "node", "psql") if re.search(rf"\b{name} ", commands)))
