@@ -411,7 +411,7 @@ def test_every_warning_fails_status_and_only_those_about_the_nodes_fail_a_start(
         )
         or code in ("backups_unscheduled", "offsite_missing", "repository_check_failed", "not_confined")
         or code == "upgrade_unfinished"
-        or code in ("shortfall", "bank_statement_overdue", "month_unsigned")
+        or code in ("shortfall", "bank_statement_overdue", "month_unsigned", "debt_overdue")
         or code.startswith("payout_")
         else 16
     )
