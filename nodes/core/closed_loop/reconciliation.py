@@ -25,8 +25,8 @@ release 3.1 recorded before the first statement, so its money is part of the ope
 The surplus is held - owed. What is owed comes from the bank's own total, and the explanation from the gateway's
 records. No line is calculated from the surplus, so the explanation equals it only if those records agree.
 
-A credit that staff have sent back or deposited by hand is dismissed only from the time of that dismissal, because
-it was owed until then. Any other answer applies from the booking, as does a dismissal without a time.
+A credit that staff have sent back or deposited by hand is dismissed only once it is repaid, because it was owed
+until then (`nodes.core.closed_loop.repayments`). Any other answer applies from the booking.
 
 A deposit that credits a bank transfer is represented by its entry. Any other deposit or withdrawal is cash if
 staff said so, or if its account was a cashier's. An account's initial balance counts as a deposit.

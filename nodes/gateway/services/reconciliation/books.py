@@ -7,21 +7,23 @@ so the entries are added up again if the real account has changed between two st
 withdrawal only afterwards, so the withdrawals of the leavers and of the runs under way are read first.
 """
 
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, time, tzinfo
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
 from interbank.sanitize import quote
 from nodes.common.clock import clock
 from nodes.core.closed_loop import reconciliation as rules
-from nodes.core.closed_loop.bank_debts import BankDebts, Settlement, Transfer, list_debts
+from nodes.core.closed_loop.bank_debts import BankDebts, Settlement, list_debts
+from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition
 from nodes.core.closed_loop.payouts import Payout
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.reconciliation import EntryFacts, FundingFacts, Reconciliation, Signs
+from nodes.core.closed_loop.repayments import Repayment, find_still_owed, is_dismissed_after
 from nodes.core.models import BY_GATEWAY, Decision
 from nodes.core.settlement import Debt, Window
 from nodes.core.users.registry import User
@@ -37,6 +39,7 @@ from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, NotFound, Unavai
 from nodes.storage.books import (
     AFTER_ALL_ENTRIES,
     BEFORE_ALL_ENTRIES,
+    BooksReader,
     EntryScope,
     FundingScope,
     PayoutScope,
@@ -47,6 +50,8 @@ _STEP_MERCHANTS = 100
 _STEP_ACCOUNTS = 2000
 _STEP_PAYOUTS = 250
 _STEP_WINDOWS = 100
+
+_T = TypeVar("_T")
 
 
 class Cut(NamedTuple):
@@ -160,6 +165,8 @@ class Books:
     cashier_changes: list[tuple[int, str, bool]]
     withdrawn: dict[int, Payout]
     """The payouts whose records did not show their withdrawals yet, by the sequence numbers of those."""
+    owed_ids: Collection[str] = ()
+    """The IDs of the credits that staff have repaid only after the close."""
 
     @classmethod
     async def open(cls, engine: PaymentEngine, cut: Cut) -> "Books":
@@ -179,7 +186,10 @@ class Books:
         changes = await engine.read(lambda state: state.store.books.read_cashier_changes(cut.entry))
         withdrawn = await _read_unrecorded_withdrawals(engine, cut)
         real = await engine.read(partial(load_real_money, cut))
-        return cls(engine, cut, total_minor, real, credited, changes, withdrawn)
+        books = cls(engine, cut, total_minor, real, credited, changes, withdrawn)
+        if cut.window.closed_at_us:
+            books.owed_ids = await books._find_still_owed()
+        return books
 
     # -- the lines --------------------------------------------------------------
 
@@ -243,7 +253,7 @@ class Books:
         account, cut = self.real.account, self.cut
         iban, first_date = (account.iban, account.first_date) if account else ("", "")
         dates = first_date, cut.last_booking_date
-        return EntryScope(cut.bank, iban, *dates, cut.window.until, self.credited, cut.until_us)
+        return EntryScope(cut.bank, iban, *dates, cut.window.until, self.credited, self.owed_ids)
 
     async def _sum_entries(self) -> list[tuple[EntryFacts, int]]:
         sums = list[tuple[EntryFacts, int]]()
@@ -260,6 +270,52 @@ class Books:
         while position != BEFORE_ALL_ENTRIES:
             position = await self.engine.read(partial(read, position))
         return sums
+
+    async def _list_entries(
+        self, list_step: Callable[[BooksReader, str, Position, Position], Awaitable[list[_T]]]
+    ) -> list[_T]:
+        """Return what a method of the reader finds in all steps of the bank's entries up to the cut."""
+
+        async def read(before: Position, state: ReadState) -> Position:
+            first = await state.store.books.find_entry_step(self.cut.bank, before)
+            found.extend(await list_step(state.store.books, self.cut.bank, first, before))
+            return first
+
+        found, position = list[_T](), (self.cut.last_booking_date, AFTER_ALL_ENTRIES[0])
+        while position != BEFORE_ALL_ENTRIES:
+            position = await self.engine.read(partial(read, position))
+        return found
+
+    # -- repayments -------------------------------------------------------------
+
+    async def _find_still_owed(self) -> set[str]:
+        repaid, closed_at_us = await self._list_entries(BooksReader.list_repaid), self.cut.window.closed_at_us
+        owed_ids = set[str]()
+        for disposition, list_repayments in (
+            (Disposition.SENT_BACK, self._list_debits),
+            (Disposition.DEPOSITED_BY_HAND, self._list_deposits),
+        ):
+            dismissed = [credit for credit in repaid if credit.disposition is disposition]
+            if amounts_minor := {it.amount_minor for it in dismissed if is_dismissed_after(it, closed_at_us)}:
+                repayments = await list_repayments(dismissed, amounts_minor)
+                owed_ids |= find_still_owed(dismissed, repayments, closed_at_us)
+        return owed_ids
+
+    async def _list_debits(self, dismissed: Sequence[BankTransfer], amounts_minor: set[int]) -> list[Repayment]:
+        """Include the reversals of these credits, because a bank may show money that was sent back as one."""
+        debits = await self._list_entries(partial(BooksReader.list_other_debits, amounts_minor=amounts_minor))
+        credit_ids = {"", *(credit.id for credit in dismissed)}
+        return [Repayment(it.booking_date, it.amount_minor) for it in debits if it.credit_id in credit_ids]
+
+    async def _list_deposits(self, _: Sequence[BankTransfer], amounts_minor: set[int]) -> list[Repayment]:
+        async def read(scope: FundingScope, state: ReadState) -> None:
+            for at_us, amount_minor in await state.store.books.list_other_deposits(scope, amounts_minor):
+                deposits.append(Repayment(local_day(at_us, self.cut.time_zone).isoformat(), amount_minor))
+
+        deposits = list[Repayment]()
+        async for scope in self.funding_steps(self.cut.window.until):
+            await self.engine.read(partial(read, scope))
+        return deposits
 
     # -- other banks ------------------------------------------------------------
 
@@ -278,17 +334,10 @@ class Books:
 
     async def read_in_transit_minor(self, debts: BankDebts) -> int:
         """Return what is in transit between the banks. Without a statement, no transfer is awaited."""
-
-        async def read(before: Position, state: ReadState) -> Position:
-            first = await state.store.books.find_entry_step(cut.bank, before)
-            transfers.extend(await state.store.books.list_marked(cut.bank, first, before, cut.last_booking_date))
-            return first
-
-        cut, transfers, position = self.cut, list[Transfer](), AFTER_ALL_ENTRIES
+        cut = self.cut
         if not (self.real.first_date and (debts.debts or debts.settlements)):
             return 0
-        while position != BEFORE_ALL_ENTRIES:
-            position = await self.engine.read(partial(read, position))
+        transfers = await self._list_entries(partial(BooksReader.list_marked, last_date=cut.last_booking_date))
         return debts.in_transit_minor(transfers, date.fromisoformat(self.real.first_date), cut.last_day)
 
     # -- deposits and withdrawals -----------------------------------------------

@@ -48,7 +48,7 @@ def test_the_queries_for_mandates_and_opened_accounts_use_their_partial_indexes(
 
 def test_the_sums_of_a_reconciliation_read_only_their_indexes():
     store, statements = make_gateway_store(), []
-    funding, entries = FundingScope("SBI", 0, 9, 0, [], []), EntryScope("SBI", "", "", "", 9, [], 9)
+    funding, entries = FundingScope("SBI", 0, 9, 0, [], []), EntryScope("SBI", "", "", "", 9, [])
     store._connection.exec_trace = lambda _, *statement: statements.append(statement) or True
     for read in (
         store.books.find_funding_step("SBI", 0, 9),
@@ -57,6 +57,9 @@ def test_the_sums_of_a_reconciliation_read_only_their_indexes():
         store.books.find_entry_step("SBI", AFTER_ALL_ENTRIES),
         store.books.sum_entries(entries, BEFORE_ALL_ENTRIES, AFTER_ALL_ENTRIES),
         store.books.list_marked("SBI", BEFORE_ALL_ENTRIES, AFTER_ALL_ENTRIES, ""),
+        store.books.list_repaid("SBI", BEFORE_ALL_ENTRIES, AFTER_ALL_ENTRIES),
+        store.books.list_other_debits("SBI", BEFORE_ALL_ENTRIES, AFTER_ALL_ENTRIES, [9]),
+        store.books.list_other_deposits(funding, [9]),
     ):
         run_without_loop(read)
     store._connection.exec_trace = None

@@ -378,6 +378,50 @@ async def test_a_credit_is_owed_until_it_is_sent_back_or_deposited_by_hand_but_o
     assert (now.get("WAITING_CREDITS"), now["OTHER_CREDITS"]) == (None, 31)
 
 
+@ON_BOTH_DATABASES
+@pytest.mark.parametrize("disposition", [Disposition.SENT_BACK, Disposition.DEPOSITED_BY_HAND])
+async def test_a_credit_that_was_repaid_before_the_close_is_not_owed_however_late_it_is_dismissed(
+    office, disposition
+):
+    async def repay(amount_minor):
+        if disposition is Disposition.SENT_BACK:
+            await office.book(-amount_minor)
+        else:
+            await office.deposit("alice", amount_minor)
+
+    async def dismiss(*entries):
+        dismissed = [entry.dismiss(office.now_us(), disposition).close() for entry in entries]
+        await office.commit(save_bank_transfers(dismissed))
+
+    await office.start_account(2000)
+    await repay(5)  # It precedes the credit of 5, so it is something else.
+    office.today = 1
+    timely, *late = [await office.book(amount_minor) for amount_minor in (20, 20, 20, 77, 5)]
+    await dismiss(timely)
+    for amount_minor in 20, 20, 77:
+        await repay(amount_minor)
+    await office.deposit("bob", 20, is_cash=True)
+    await office.book(-20, disposition=Disposition.SETTLEMENT)
+    await office.close()
+    office.today = 2
+    for amount_minor in 20, 5:
+        await repay(amount_minor)
+    await dismiss(*late)
+    assert (await office.lines(1))["WAITING_CREDITS"] == 20 + 5
+    assert (await office.get(1)).surplus_minor == (await office.get()).surplus_minor
+
+
+async def test_a_return_repays_only_its_own_credit(office):
+    await office.start_account(2000)
+    returned, other = await office.book(7, is_reversed=True), await office.book(9)
+    await office.book(-7, is_reversal=True, is_reversed=True, credit_id=returned.id)
+    await office.book(-9, is_reversal=True, is_reversed=True, credit_id="another")
+    await office.close()
+    dismissed = [entry.dismiss(office.now_us(), Disposition.SENT_BACK).close() for entry in (returned, other)]
+    await office.commit(save_bank_transfers(dismissed))
+    assert (await office.lines(1))["WAITING_CREDITS"] == 9
+
+
 def as_signed(figures):
     figures.ClearField("present")
     figures.ClearField("is_comparison_unavailable")
