@@ -226,12 +226,15 @@ class Reconciliation:
 def find_last_day(opened: date, closed: date, *, is_scheduled: bool) -> date:
     """Return the last day of a settlement window, given the local days on which it was opened and closed.
 
-    The schedule closes a window only after its month or its day has ended, and later if the cluster was down.
+    The schedule closes a window only after its month or its day has ended, and later if the cluster was down. If
+    the cluster has since moved to a time zone further west, a month opens and closes one day early.
     """
     if not is_scheduled or opened >= closed:
         return closed
-    month = closed.replace(day=1)
-    return (month if opened < month else closed) - timedelta(days=1)
+    day, month = timedelta(days=1), closed.replace(day=1)
+    if (closed + day).day == 1 and month - day <= opened < closed - day:
+        return closed
+    return (month if opened < month else closed) - day
 
 
 def is_statement_overdue(known_through: date, today: date) -> bool:

@@ -2,6 +2,7 @@
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable
+from datetime import date
 from functools import partial
 from typing import Annotated
 
@@ -60,7 +61,7 @@ class ReconciliationService(reconciliation_pb2_grpc.ReconciliationServiceService
         bank = request.bank or (await self._engine.query(partial(find_cut, "", request.window))).bank
         if signed := await self._read_signed(bank, request.window):
             try:
-                _, present = await self._add_up(bank, request.window)
+                _, present = await self._add_up(bank, request.window, signed)
             except (Unavailable, FailedPrecondition, NotFound):  # The bank is down, or has been retired.
                 signed.is_comparison_unavailable = True
             else:
@@ -76,8 +77,9 @@ class ReconciliationService(reconciliation_pb2_grpc.ReconciliationServiceService
         signature = await self._engine.query(partial(load_signature, bank, number))
         return Figures.FromString(signature.figures) if signature else None
 
-    async def _add_up(self, bank: str, number: int) -> tuple[Books, Figures]:
-        books = await Books.open(self._engine, await self._engine.query(partial(find_cut, bank, number)))
+    async def _add_up(self, bank: str, number: int, signed: Figures | None = None) -> tuple[Books, Figures]:
+        cut = await self._engine.query(partial(find_cut, bank, number))
+        books = await Books.open(self._engine, _as_signed(cut, signed))
         initial_minor = await books.read_unrecorded_balances(self._known_minor)
         return books, await add_up_figures(books, initial_minor, self._currency)
 
@@ -127,16 +129,22 @@ class ReconciliationService(reconciliation_pb2_grpc.ReconciliationServiceService
         cut = await self._engine.query(partial(find_cut, request.bank, request.window))
         token = _parse_token(request.page_token, cut)
         cut = cut._replace(window=replace(cut.window, until=token.until), entry=token.entry)
-        books = await Books.open(self._engine, cut)
+        signed = await self._read_signed(cut.bank, request.window)
+        books = await Books.open(self._engine, _as_signed(cut, signed))
         initial_minor = await books.read_unrecorded_balances(self._known_minor)
         items, cursor = await list_items(books, Line(request.line), initial_minor, token.cursor)
-        if cursor is None and (signed := await self._read_signed(cut.bank, request.window)):
+        if cursor is None and signed:
             present = await add_up_figures(books, initial_minor, self._currency)
             if change_minor := amounts_of(signed).get(request.line, 0) - amounts_of(present).get(request.line, 0):
                 kind = pb.RECONCILIATION_ITEM_KIND_CHANGED_SINCE_SIGNED
                 items.append(pb.ReconciliationItem(kind=kind, amount_minor=change_minor))
         following = urlsafe_b64encode(json.encode(replace(token, cursor=cursor))).decode() if cursor else ""
         return pb.ListReconciliationItemsResponse(items=items, next_page_token=following, currency=self._currency)
+
+
+def _as_signed(cut: Cut, signed: Figures | None) -> Cut:
+    """Return the cut with the last day that was signed, which a new time zone must not move."""
+    return cut._replace(last_day=date.fromisoformat(signed.last_date)) if signed else cut
 
 
 def _parse_token(text: str, cut: Cut) -> _PageToken:

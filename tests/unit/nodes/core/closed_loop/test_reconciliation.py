@@ -47,6 +47,10 @@ def test_a_balance_without_a_record_is_not_explained():
         ("2027-01-05", "2027-01-06", True, "2027-01-05"),
         ("2027-01-06", "2027-01-06", True, "2027-01-06"),
         ("2027-01-01", "2027-02-01", False, "2027-02-01"),
+        ("2027-01-30", "2027-01-31", True, "2027-01-30"),
+        ("2026-12-01", "2027-01-31", True, "2026-12-31"),
+        ("2026-12-31", "2027-01-31", True, "2027-01-31"),  # The cluster has since moved to a zone further west.
+        ("2027-01-10", "2027-01-31", True, "2027-01-31"),
     ],
 )
 def test_a_scheduled_window_ends_with_its_month_or_its_day(opened, closed, is_scheduled, last):

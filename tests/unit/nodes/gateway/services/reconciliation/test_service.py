@@ -1,7 +1,7 @@
 """The reconciliation explains every cent, its items add up to its lines, and its warnings follow it."""
 
 import asyncio
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta, timezone
 from itertools import count
 from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
@@ -467,6 +467,16 @@ async def test_a_signed_month_is_shown_while_its_bank_is_down_and_after_a_new_ib
         found = await office.get(1)
     assert found.is_comparison_unavailable
     assert as_signed(found) == signed
+
+
+async def test_a_signed_month_keeps_its_last_day_in_another_time_zone(office, monkeypatch):
+    await office.start_account(2500)
+    office.today = 1
+    await office.book(-8)
+    await office.close()
+    signed, items = (await office.sign(1)).reconciliation, await office.items(Line.OTHER_DEBITS, 1)
+    monkeypatch.setattr(office.engine.coordinator, "time_zone", timezone(timedelta(hours=-5)))
+    assert (await office.get(1), await office.items(Line.OTHER_DEBITS, 1)) == (signed, items)
 
 
 async def test_a_month_is_signed_only_once_nothing_is_missing(office):
