@@ -79,6 +79,8 @@ def _describe_entry(choice: Choice) -> list[Detail]:
     ]
     if choice.marks_debit:
         return details
+    if item.state is State.DISMISSED:
+        return [*details, ("Dismissed as", DISPOSITIONS.get(transfer.disposition, "No answer was recorded"))]
     details += [("Unmatched because", explain(item)), ("Reference names", transfer.account or "No account")]
     if item.recalled_account:
         details.append(("Its credit went to", item.recalled_account))
@@ -92,7 +94,10 @@ def _describe_effect(choice: Choice) -> list[Detail]:
         counts = "counts" if choice.disposition is Disposition.SETTLEMENT else "no longer counts"
         effect = f"No money moves. The debit {counts} as a payment of the debts to other banks."
         return [("Effect", effect), *warn("Check in your online banking whom this debit has paid.")]
-    details = [("Effect", "No balance changes, and the entry can never be credited. This cannot be undone.")]
+    effect = "No balance changes, and the entry can never be credited. This cannot be undone."
+    if choice.item.state is State.DISMISSED:
+        effect = "No money moves. The answer decides in which line of the reconciliation this credit appears."
+    details = [("Effect", effect)]
     if choice.disposition:
         details.append(("This credit is", DISPOSITIONS[choice.disposition]))
     return details
@@ -210,7 +215,7 @@ RESOLVE_TRANSFER = Action(
     subject=lambda request: f"the bank transfer {request.id}",
     describe=_propose_one,
     restate=_describe_one,
-    effect=lambda request: split_account(request.account),
+    effect=lambda request: (split_account(request.account), request.disposition),
     premises=_read_premises,
     judge=_judge_one,
     list_steps=_list_steps,

@@ -18,7 +18,7 @@ from interbank.names import format_transaction_id
 from interbank.v1 import bank_pb2, bank_statement_pb2
 from interbank.v1 import proposal_pb2 as pb
 from nodes.bank.batch import open_accounts
-from nodes.bank_statements.transfers import request_import
+from nodes.bank_statements.transfers import DISPOSITIONS, request_import
 from nodes.common.clock import clock
 from nodes.common.tasks import cancel_all
 from nodes.core.closed_loop.payouts import DestinationSource, PayoutDestination
@@ -445,6 +445,19 @@ async def test_a_proposal_whose_subject_has_changed_has_no_effect(stage, propose
 async def test_without_a_change_the_same_proposal_takes_effect(stage, propose):
     accepted = await stage.accept(await propose(stage))
     assert (accepted.state, accepted.explanation) == (pb.PROPOSAL_STATE_DONE, "")
+
+
+async def test_a_corrected_answer_shows_the_answer_that_it_replaces_and_is_no_duplicate_of_it(stage):
+    await list_transfer(stage, transfer(text="no reference"))
+    own, cash = (
+        bank_statement_pb2.TRANSFER_DISPOSITION_OWN_MONEY,
+        bank_statement_pb2.TRANSFER_DISPOSITION_CASH_PAID_IN,
+    )
+    await stage.accept(await stage.propose("ResolveTransfer", id=stage.transfer_id, disposition=own, reason="a"))
+    correction = await stage.propose("ResolveTransfer", id=stage.transfer_id, disposition=cash, reason="b")
+    assert not correction.duplicate_proposal_ids
+    assert DISPOSITIONS[own] in str(correction.details)
+    assert (await stage.accept(correction)).state == pb.PROPOSAL_STATE_DONE
 
 
 async def test_the_page_of_an_outdated_proposal_is_cancelled_even_after_a_restart(stage):
