@@ -45,6 +45,13 @@ def _describe_obstacle(obstacle: pb.SigningObstacle, last_date: str) -> Obstacle
         transfers = "1 bank transfer is" if count == 1 else f"{count:,} bank transfers are"
         text = f"{transfers} unresolved: assign or dismiss those up to {last_date} under Top-ups."
         return Obstacle("transfers", text, may_remain=True)
+    if obstacle.kind == pb.SIGNING_OBSTACLE_KIND_UNMARKED_SETTLEMENTS:
+        debits = "1 debit has" if count == 1 else f"{count:,} debits each have"
+        text = (
+            f"{debits} exactly the amount of a debt to another bank. If such a debit has paid that debt, mark it"
+            ' as a settlement under "Money out of the bank account", or the amount counts twice.'
+        )
+        return Obstacle("settlements", text, may_remain=True)
     return Obstacle("audit", "The two ways to the surplus do not agree: ask the administrator for an audit.")
 
 

@@ -270,6 +270,10 @@ class _SigningObstacleKindEnumTypeWrapper(google.protobuf.internal.enum_type_wra
     """Corrections up to the last day are not filled. `allow_unresolved` overrides this obstacle."""
     SIGNING_OBSTACLE_KIND_UNRESOLVED_TRANSFERS: _SigningObstacleKind.ValueType  # 4
     """Transfers up to the last day are in the unmatched list. `allow_unresolved` overrides this obstacle."""
+    SIGNING_OBSTACLE_KIND_UNMARKED_SETTLEMENTS: _SigningObstacleKind.ValueType  # 5
+    """Debits up to the last day have exactly the amounts of debts to other banks that still count as owed, and are not
+    marked as settlements. `allow_unresolved` overrides this obstacle.
+    """
 
 class SigningObstacleKind(_SigningObstacleKind, metaclass=_SigningObstacleKindEnumTypeWrapper):
     """What prevents signing a reconciliation."""
@@ -283,6 +287,10 @@ SIGNING_OBSTACLE_KIND_UNRESOLVED_GAPS: SigningObstacleKind.ValueType  # 3
 """Corrections up to the last day are not filled. `allow_unresolved` overrides this obstacle."""
 SIGNING_OBSTACLE_KIND_UNRESOLVED_TRANSFERS: SigningObstacleKind.ValueType  # 4
 """Transfers up to the last day are in the unmatched list. `allow_unresolved` overrides this obstacle."""
+SIGNING_OBSTACLE_KIND_UNMARKED_SETTLEMENTS: SigningObstacleKind.ValueType  # 5
+"""Debits up to the last day have exactly the amounts of debts to other banks that still count as owed, and are not
+marked as settlements. `allow_unresolved` overrides this obstacle.
+"""
 Global___SigningObstacleKind: typing_extensions.TypeAlias = SigningObstacleKind
 
 @typing.final
@@ -296,7 +304,7 @@ class SigningObstacle(google.protobuf.message.Message):
     kind: Global___SigningObstacleKind.ValueType
     """What is missing."""
     count: builtins.int
-    """The number of unresolved gaps or transfers, and otherwise 0."""
+    """The number of unresolved gaps, transfers or debits, and otherwise 0."""
     def __init__(
         self,
         *,

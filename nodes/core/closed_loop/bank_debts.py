@@ -103,6 +103,28 @@ class BankDebts(NamedTuple):
         unpaid_minor = sum(open_minor) - max(least_minor, min(moved_minor, most_minor))
         return unpaid_minor - sum(map(self.owed_minor, unsettled))
 
+    def count_unmarked(
+        self, marked: Iterable[Transfer], debits: Iterable[Transfer], first_day: date, last_day: date
+    ) -> int:
+        """Return how many ``debits`` have exactly the amount of a debt that still counts as owed.
+
+        Both the debit and the debt lower the surplus, until staff mark that debit.
+        """
+        closed_by_amount = dict[int, date]()
+        for debt, closed in self.debts.items():
+            owed_minor = self.owed_minor(debt)
+            closed_by_amount[owed_minor] = min(closed, closed_by_amount.get(owed_minor, date.max))
+        transfers, count = list(marked), 0
+        left_minor = self.in_transit_minor(transfers, first_day, last_day)
+        for debit in sorted(debits):
+            if debit.day < closed_by_amount.get(debit.paid_minor, date.max):
+                continue
+            transfers.append(debit)
+            before_minor, left_minor = left_minor, self.in_transit_minor(transfers, first_day, last_day)
+            if before_minor - left_minor == debit.paid_minor:
+                count += 1
+        return count
+
     def _pair(self, debts: Iterable[Debt], transfers: Iterable[Transfer]) -> tuple[set[Debt], list[int]]:
         """Return the debts that a transfer has paid exactly, and the amounts of the other transfers."""
         days_by_amount, paid = defaultdict[int, list[date]](list), set[Debt]()

@@ -12,6 +12,7 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.services.bank_statements.outcomes import page_open_items
 from nodes.gateway.services.reconciliation.books import Books, Cut
 from nodes.gateway.services.reconciliation.signatures import had_iban
+from nodes.gateway.services.reconciliation.unmarked import count_unmarked_settlements
 from nodes.rpc.errors import FailedPrecondition
 
 Figures = pb.GetReconciliationResponse
@@ -71,6 +72,8 @@ async def find_obstacles(books: Books, figures: Figures) -> list[pb.SigningObsta
         obstacles.append(pb.SigningObstacle(kind=pb.SIGNING_OBSTACLE_KIND_UNRESOLVED_GAPS, count=count))
     if count := await _count_unresolved_transfers(books):
         obstacles.append(pb.SigningObstacle(kind=pb.SIGNING_OBSTACLE_KIND_UNRESOLVED_TRANSFERS, count=count))
+    if count := await count_unmarked_settlements(books):
+        obstacles.append(pb.SigningObstacle(kind=pb.SIGNING_OBSTACLE_KIND_UNMARKED_SETTLEMENTS, count=count))
     return obstacles
 
 

@@ -54,14 +54,17 @@ async def had_iban(store: GatewayStore, iban: str, entry: int) -> bool:
     return change is not None and change.entry <= entry
 
 
-def name_window(window: Window, zone: tzinfo) -> str:
-    """Return ``January 2027 (window 7)`` for a closed window that is a month, or else ``window 7``."""
+def name_window(window: Window, zone: tzinfo, last_date: str = "") -> str:
+    """Return ``January 2027 (window 7)`` for a closed window that is a month, or else ``window 7``.
+
+    See `month_of` for ``last_date``.
+    """
     period = settlement_pb2.Window(
         opened_at=timestamp_to_proto(window.opened_at_us) if window.opened_at_us else None,
         closed_at=timestamp_to_proto(window.closed_at_us),
         closed_by=window.closed_by,
     )
-    month = month_of(period, zone)
+    month = month_of(period, zone, last_date)
     return f"{month:%B %Y} (window {window.number})" if month else f"window {window.number}"
 
 

@@ -1071,6 +1071,36 @@ async def test_a_settlement_keeps_every_window_even_in_either_order(office, owed
     assert not await bank.unmatched()
 
 
+@ON_BOTH_DATABASES
+@pytest.mark.parametrize("is_recorded", [False, True])
+async def test_a_debit_with_the_amount_of_a_debt_is_missing_until_it_is_marked(office, monkeypatch, is_recorded):
+    monkeypatch.setattr("nodes.gateway.services.reconciliation.unmarked._STEP_DEBITS", 2)
+    await (bank := Settling(office)).owe(100)
+    office.today += 1
+    if is_recorded:
+        await bank.record()
+    await bank.upload(*map(bank.entry, (-100, -98, -99)))
+    await office.close()
+    assert not (await office.get(1)).obstacles
+    [obstacle] = (await office.get(2)).obstacles
+    assert (obstacle.kind, obstacle.count) == (pb.SIGNING_OBSTACLE_KIND_UNMARKED_SETTLEMENTS, 1)
+    with pytest.raises(FailedPrecondition):
+        await office.sign(2)
+    await bank.mark(-100)
+    assert not (await office.sign(2)).replayed
+
+
+@pytest.mark.parametrize("parts_minor", [(-100,), (-60, -40)])
+async def test_a_debit_with_the_amount_of_a_debt_that_is_paid_prevents_no_signature(office, parts_minor):
+    await (bank := Settling(office)).owe(100)
+    for amount_minor in parts_minor:
+        await bank.transfer(amount_minor)
+    office.today += 1
+    await bank.upload(bank.entry(-100, text="rent"))
+    await office.close()
+    assert not (await office.get(2)).obstacles
+
+
 async def test_a_creditor_is_short_of_a_settlement_whose_transfer_never_comes(office):
     await (bank := Settling(office)).owe(-100)
     await bank.record()
