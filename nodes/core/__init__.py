@@ -16,6 +16,7 @@ The glossary in docs/reference/glossary.md defines the terms. The main modules a
     follow_ons        refunds, and the capture, void and expiry of an authorization
     payment_requests  a merchant's request for money, and its approval, cancellation and expiry
     mandates          a payer's permission for a merchant to make charges, with its limits and revocation
+    payment_recalls   a bank's request that another bank return a payment, and its answer
     clocks            the detection of wrong clocks, and the time that a process may rely on
     totals            running totals of the decision log
     limits            users' spending limits and banks' net debit caps

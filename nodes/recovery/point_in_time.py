@@ -55,6 +55,7 @@ from nodes.recovery.access import end_sessions, page_users
 from nodes.recovery.bank_transfers import take_bank_transfers_back
 from nodes.recovery.gateway import WENT_BACK_NOTE, GatewayRecovery, read_action_times, read_time, record_gateway
 from nodes.recovery.manifest import Backup
+from nodes.recovery.payment_recalls import take_recalls_back
 from nodes.recovery.payouts import Doubt, list_doubts, take_payouts_back
 from nodes.recovery.replay import next_timeline, raise_epoch
 from nodes.recovery.signatures import take_signatures_back
@@ -77,6 +78,7 @@ from nodes.storage.gateway_tables import (
 )
 from nodes.storage.interface import Database, GatewayStore
 from nodes.storage.payout_tables import PAYOUT, PAYOUT_DESTINATION, PAYOUT_RUN
+from nodes.storage.recall_tables import PAYMENT_RECALL
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import DISPLAY_NAME, MAIL, PasswordRow, RegistryWrites
 
@@ -131,6 +133,8 @@ class StepBack(Struct, kw_only=True):
     payouts_in_doubt: list[Doubt] = []
     undone_cash_marks: int = 0
     """The number of rescued transactions whose mark as cash was set or removed later."""
+    undone_recalls: int = 0
+    """The number of payment recalls that were requested, accepted or confirmed later."""
     dropped_payout_runs: list[str] = []
     """The runs that were started later, and that nobody has downloaded."""
     unfinished_payout_runs: list[str] = []
@@ -532,6 +536,10 @@ async def _take_cash_marks_back(back: _Histories, table: str) -> None:
         await back.store.commit(save_rows({table: timely}))
 
 
+async def _take_recalls_back(back: _Histories, _: str) -> None:
+    back.result.undone_recalls = await take_recalls_back(back.store, back.latest, back.at_us)
+
+
 async def _add_truncation(back: _Histories, _: str) -> None:
     await record_truncation(back.store, back.latest, back.order.ordered_at_us, back.result.ends_at_us)
 
@@ -568,6 +576,7 @@ TABLE_RULES: Mapping[str, Source | _Rule] = {
     **dict.fromkeys((PAYOUT_DESTINATION, PAYOUT_RUN), _empty),  # The next rule fills them.
     PAYOUT: _take_payouts_back,
     CASH_MARK: _take_cash_marks_back,
+    PAYMENT_RECALL: _take_recalls_back,
     TRUNCATION: _add_truncation,  # Only a recovery writes this table, so all of its rows are kept.
 }
 """How each table of the gateway goes back. The functions run after the last decision and the users are written.

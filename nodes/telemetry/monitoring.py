@@ -114,6 +114,7 @@ METRICS = {
     "bank_claims_minor": "The sum of the bank's unsettled claims from closed windows, in minor units.",
     "bank_cap_minor": "The bank's own net debit cap, in minor units. Omitted if the bank has no cap.",
     "bank_cap_used_minor": "The amount that counts towards the bank's own net debit cap, in minor units.",
+    "bank_recalls_to_answer": "The number of payment recalls that are waiting for this bank's answer.",
     "own_ledger_outbox": (
         "The number of transfers that the bank's node has ordered and the bank's own ledger has not answered yet."
     ),
@@ -186,6 +187,7 @@ def _position_samples(position: BankPosition) -> Iterator[Sample]:
     yield "bank_debts_minor", {}, int(position.debts_minor)
     yield "bank_claims_minor", {}, int(position.claims_minor)
     yield "bank_cap_used_minor", {}, int(position.cap_used_minor)
+    yield "bank_recalls_to_answer", {}, position.recalls_to_answer
     if position.cap_minor:
         yield "bank_cap_minor", {}, int(position.cap_minor)
 

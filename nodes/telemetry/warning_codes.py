@@ -60,6 +60,7 @@ class WarningCode(StrEnum):
     # Reported only by `cluster bank status`.
     DEBT_OPEN = auto()
     CLAIM_OVERDUE = auto()
+    RECALL_WAITING = auto()
     IN_DOUBT_TOO_LONG = auto()
     NODE_NOT_SERVING = auto()
     GATEWAY_UNAVAILABLE = auto()

@@ -268,6 +268,7 @@ def _describe_step_back(back: StepBack) -> Iterator[str]:
         yield f"  {_SIGN_AGAIN}"
     yield from _describe_unsigned(back.unsigned)
     yield from _describe_cash_marks(back)
+    yield from _describe_recalls(back)
     yield from _describe_payouts(back)
     if back.unretired:
         yield f"warning: these banks were retired later, but return as members: {', '.join(back.unretired)}."
@@ -302,6 +303,13 @@ def _describe_cash_marks(back: StepBack) -> Iterator[str]:
     if back.undone_cash_marks:
         yield f"The later cash marks of {pluralize(back.undone_cash_marks, 'rescued transaction')} are undone."
         yield f"  {_MARK_AGAIN}"
+
+
+def _describe_recalls(back: StepBack) -> Iterator[str]:
+    if back.undone_recalls:
+        recalls = pluralize(back.undone_recalls, "payment recall")
+        yield f"The later requests, acceptances and confirmations of {recalls} are undone."
+        yield "  Ask the banks to check `cluster bank recall ls`, and to repeat what is missing."
 
 
 def _describe_payouts(back: StepBack) -> Iterator[str]:

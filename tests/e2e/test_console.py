@@ -24,6 +24,7 @@ from orchestrator.lab.demo import is_prepared
 from orchestrator.lab.harness.cluster import ClusterHandle
 from tests.support.browser import assert_accessible, assert_finished, button, look_at
 from tests.support.lost_connection import Form, press_despite
+from tests.support.recalls import accept_recall
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
 from tests.support.server_thread import in_thread
 from tests.support.silent_proxy import SilentProxy
@@ -215,6 +216,8 @@ def test_the_other_screens_are_accessible_and_fit_a_phone(cluster, open_page, al
         terms = MandateTerms(per_charge_minor=500, per_period_minor=800, period="anchored_month")
         links = [shop.create_payment_request("shop@HDFC", "1", "INR", mandate=terms).url for _ in range(2)]
     paid = alice.approve(links[0], "alice@HDFC", grants_mandate=True, password="alice123").transaction_id
+    recalled = alice.pay("alice@ICICI", "shop@HDFC", "1.07", "INR").transaction_id
+    recall_id = accept_recall(cluster, recalled, "1", "The customer has mistyped the account")
     for user, paths in {
         "": links[1],
         "shop": "/account /account/statement /account/mandates /account/webhooks"
@@ -222,6 +225,7 @@ def test_the_other_screens_are_accessible_and_fit_a_phone(cluster, open_page, al
         "eve": f"/payments /payments/{paid} /accounts /drawers /drawers/rescued /users /audit-log /chaos"
         " /reconciliation /reconciliation/members /payouts /payouts/evidence /payouts/new",
         "dave": f"/reversals/{paid} /accounts/bob@HDFC?verb=freeze"
+        f" /recalls /recalls/{recall_id} /payments/{recalled}"
         " /users/_new /users/_import/file /users/_leave/list /users/shop /users/shop?verb=invite",
     }.items():
         page = open_page(cluster, user, "/login")
@@ -230,6 +234,7 @@ def test_the_other_screens_are_accessible_and_fit_a_phone(cluster, open_page, al
             expect(page.get_by_text("Loading…")).to_have_count(0)
             assert_finished(page)
         page.close()
+    cluster.run("recall", "reject", recall_id, "--reason", "so that nothing needs attention")
 
 
 # -- settlement -----------------------------------------------------------------

@@ -17,6 +17,7 @@ from nodes.security.passwords import hash_password
 from tests.support import camt
 from tests.support.browser import PHONE, Device, button, look_at
 from tests.support.lost_connection import FAULTS, Form, lose, press_despite, wait_for_outcome
+from tests.support.recalls import accept_recall
 from tests.support.running_cluster import RunningCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
@@ -148,6 +149,12 @@ class Site:
     def reversal(self):
         return self.fill(self.open("dave", f"/reversals/{self.pay()}"), "Confirm", "Returned")
 
+    def recall(self):
+        paid = self.cluster.alice.pay("alice@ICICI", "shop@HDFC", str(self.amount), "INR").transaction_id
+        page = self.open("dave", f"/recalls/{accept_recall(self.cluster, paid, str(self.amount))}")
+        page.get_by_label("Reason", exact=True).fill("Test")
+        return Form(button(page, "Confirm"), "has returned", self.amount)
+
     def hand_in(self):
         self.cluster.desk.pay("desk@HDFC", "alice@HDFC", str(self.amount), "INR")
         page = self.open("dave", "/drawers/desk@HDFC")
@@ -207,7 +214,7 @@ FORMS = [
     *(Site.request, Site.request_with_passkey, Site.request_with_login),
     *(Site.cash_desk, Site.refund, Site.capture, Site.charge, Site.undo),
     *(Site.deposit, Site.withdrawal_with_passkey, Site.reversal, Site.hand_in, Site.list_of_deposits),
-    *(Site.larger_float, Site.statement, Site.assignment),
+    *(Site.larger_float, Site.statement, Site.assignment, Site.recall),
 ]
 
 

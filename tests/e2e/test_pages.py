@@ -49,6 +49,7 @@ from tests.support.authenticator import Authenticator
 from tests.support.fake_provider import fake_provider
 from tests.support.logs import read_lines
 from tests.support.pages import HOSTILE, Form, Visitor, activate, open_link, read_events, serve_console
+from tests.support.recalls import accept_recall
 from tests.support.registry import cached_hash
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
@@ -239,8 +240,8 @@ ACCESS = {
     "GET (/payments/{name}(/live)?|/account/payments/{transaction_id}/actions)": CUSTOMER | STAFF,
     "GET /account(|/live|/statement|/mandates.*|/requests)": CUSTOMER | AUDITOR,
     "(GET|POST) /account/.*|GET /(send|scan)": CUSTOMER,
-    "GET /(reconciliation|payouts)(/.*)?": STAFF,
-    "POST /(reconciliation|payouts)/.*": OPERATOR,
+    "GET /(reconciliation|payouts|recalls)(/.*)?": STAFF,
+    "POST /(reconciliation|payouts|recalls)/.*": OPERATOR,
     "GET /(overview|payments|accounts|drawers|users|settlement|in-doubt|proposals|audit-log|top-ups)(/.*)?": STAFF,
     "(GET|POST) /(chaos|reversals|accounts|drawers|users|settlement|in-doubt|proposals|top-ups)(/.*)?": OPERATOR,
 }
@@ -2631,6 +2632,27 @@ def test_a_reversal_needs_a_second_operator_and_the_money_and_tells_both_parties
         assert (page.texts("#reversed-by")[0].split()[0], page.texts("#memo")) == ("dave", [HOSTILE])
         who, why = party.get("/account").texts(f"#row-{refund_id} .reversal, #row-{refund_id} .memo")
         assert (who.split()[-1], why) == ("dave", HOSTILE)
+
+
+def test_an_accepted_recall_waits_for_two_operators_and_shows_a_banks_text_as_text(
+    cluster, visit, trader, second_operator
+):
+    name, _, browser = trader
+    paid, dave = cluster.alice.pay("alice@ICICI", f"{name}@HDFC", "36", "INR").transaction_id, visit("dave")
+    before, recall_id = balance(cluster, f"{name}@HDFC"), accept_recall(cluster, paid, "30", HOSTILE)
+    for staff in dave, visit("eve"):
+        assert HOSTILE in staff.get(f"/payments/{paid}").texts(".recall dd")
+        assert staff.get("/recalls?waiting=true").select(f"[href='/recalls/{recall_id}']")
+    assert not browser.get(f"/payments/{paid}").select(".recall")
+    assert not visit("eve").get(f"/recalls/{recall_id}").select("main form")
+    page = dave.get(f"/recalls/{recall_id}")
+    assert HOSTILE in page.texts("#recall dd")
+    waiting = page.form("/confirm", reason="by phone").submit()
+    assert balance(cluster, f"{name}@HDFC") == before
+    second_operator.get(waiting.attribute("a", "href")).form("/accept").submit()
+    assert waiting.form("/confirm").submit().follow().texts("main .badge") == ["returned"]
+    assert balance(cluster, f"{name}@HDFC") == before - 3000
+    assert not dave.get("/recalls?waiting=true").select(f"[href='/recalls/{recall_id}']")
 
 
 def test_racing_refunds_and_reversals_repay_once_and_count_as_no_deposit_or_withdrawal(cluster, trader):

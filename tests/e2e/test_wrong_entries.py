@@ -26,6 +26,7 @@ from tests.support import camt
 from tests.support.authenticator import Authenticator
 from tests.support.forms import MarkFields, find_forms, list_sources
 from tests.support.pages import Visitor, serve_console
+from tests.support.recalls import accept_recall
 from tests.support.registry import cached_hash
 from tests.support.running_cluster import RunningCluster
 
@@ -167,6 +168,7 @@ def statement(*bookings, **balances):
 def open_money(cluster, dave):
     sale = cluster.alice.pay("alice@ICICI", "shop@HDFC", "50", "INR")
     yield from forms_at(dave, "/payments", "/accounts", "/audit-log", f"/reversals/{sale.transaction_id}")
+    yield from forms_at(dave, f"/recalls/{accept_recall(cluster, sale.transaction_id, '1')}")
     yield from forms_at(dave, "/accounts/lea@HDFC", "/accounts/lea@HDFC?verb=deposit&amount=1")
     yield from forms_at(dave, "/drawers/desk@HDFC", "/drawers/desk@HDFC?resize=true")
     window = dave.get("/settlement").form("/close").submit().location

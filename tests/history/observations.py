@@ -25,6 +25,7 @@ from interbank.v1.operator_pb2 import (
     SearchPaymentsRequest,
     TracePaymentRequest,
 )
+from interbank.v1.payment_recall_pb2 import ListPaymentRecallsRequest
 from interbank.v1.payout_pb2 import GetPayoutDestinationRequest, ListPayoutsRequest
 from interbank.v1.reconciliation_pb2 import GetReconciliationRequest
 from interbank.v1.settlement_pb2 import GetWindowRequest, ListWindowAccountsRequest
@@ -282,6 +283,11 @@ def payouts(clients):
             for user in ("cafe", "lena", "mia")
         },
     }
+
+
+@observation
+def payment_recalls(clients):
+    return list(clients.operator.call(ListPaymentRecallsRequest()).recalls)
 
 
 @observation

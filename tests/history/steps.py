@@ -193,6 +193,17 @@ def reverse(original_id: str) -> Action:
     )
 
 
+def recall(transaction_id: str, *answer: str) -> Action:
+    """Have HDFC recall a payment to SBI, which answers with the words of ``cluster bank recall``."""
+
+    def action(clients: Clients, _: str) -> Any:
+        request = "request", transaction_id, "--reason=duplicate", "--note=case 12"
+        recall_id = clients.cluster.report("bank", "recall", *request, "--bank=HDFC")["id"]
+        return answer and clients.cluster.run("bank", "recall", *answer, recall_id, "--bank=SBI")
+
+    return action
+
+
 def add_user(user: str, bank: str, opening_minor: int) -> Action:
     def action(clients: Clients, _: str) -> Any:
         added = admin_pb2.AddUserRequest(name=user, role=access_pb2.ROLE_CUSTOMER, actor="eve", reason="case 12")
@@ -319,6 +330,8 @@ HISTORY = [
     Step("to-own-ledger", pay("alice@HDFC", "charlie@SBI", "17"), Kind.PAYMENT),
     Step("mistake", pay("alice@HDFC", "charlie@SBI", "3"), Kind.PAYMENT),
     Step("reversal", reverse(by_alice("mistake")), Kind.REFUND),
+    once("refused-recall", recall(by_alice("to-own-ledger"), "refuse", "--reason=delivered")),
+    once("open-recall", recall(by_alice("to-own-ledger"))),
     Step("by-key", pay_with_key("live-key", "8"), Kind.PAYMENT),
     Step("refund", order("bob", "refund", by_alice("rent"), "100", "INR", **_TEXTS), Kind.REFUND),
     once("order", shell("alice", "authorize bob@HDFC 50 from ICICI id order"), Kind.AUTHORIZATION),

@@ -14,6 +14,7 @@ import google.protobuf.message
 import google.protobuf.timestamp_pb2
 import interbank.v1.operator_pb2
 import interbank.v1.payment_pb2
+import interbank.v1.payment_recall_pb2
 import sys
 import typing
 
@@ -467,3 +468,199 @@ class BankPayment(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "decided_at_us", b"decided_at_us", "is_reversal", b"is_reversal", "kind", b"kind", "ledger_reference", b"ledger_reference", "memo", b"memo", "original_transaction_id", b"original_transaction_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "reason", b"reason", "transaction_id", b"transaction_id", "window", b"window"]) -> None: ...
 
 Global___BankPayment: typing_extensions.TypeAlias = BankPayment
+
+@typing.final
+class RecallPaymentRequest(google.protobuf.message.Message):
+    """The request message of `RecallPayment`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TRANSACTION_ID_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    NOTE_FIELD_NUMBER: builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
+    transaction_id: builtins.str
+    """The transaction ID of the payment, capture or charge. Required."""
+    reason: interbank.v1.payment_recall_pb2.PaymentRecallReason.ValueType
+    """Why the payment is recalled. Required."""
+    note: builtins.str
+    """What the other bank and the operator should know: up to 140 characters on one line."""
+    idempotency_key: builtins.str
+    """Up to 64 printable ASCII characters. A retry with the same key returns the same recall, even after that recall
+    has ended.
+    """
+    def _unary_response(self) -> RecallPaymentResponse: ...
+    def __init__(
+        self,
+        *,
+        transaction_id: builtins.str = ...,
+        reason: interbank.v1.payment_recall_pb2.PaymentRecallReason.ValueType = ...,
+        note: builtins.str = ...,
+        idempotency_key: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["idempotency_key", b"idempotency_key", "note", b"note", "reason", b"reason", "transaction_id", b"transaction_id"]) -> None: ...
+
+Global___RecallPaymentRequest: typing_extensions.TypeAlias = RecallPaymentRequest
+
+@typing.final
+class RecallPaymentResponse(google.protobuf.message.Message):
+    """The response message of `RecallPayment`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RECALL_FIELD_NUMBER: builtins.int
+    @property
+    def recall(self) -> interbank.v1.payment_recall_pb2.PaymentRecall:
+        """The recall."""
+
+    def __init__(
+        self,
+        *,
+        recall: interbank.v1.payment_recall_pb2.PaymentRecall | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["recall", b"recall"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["recall", b"recall"]) -> None: ...
+
+Global___RecallPaymentResponse: typing_extensions.TypeAlias = RecallPaymentResponse
+
+@typing.final
+class ListBankRecallsRequest(google.protobuf.message.Message):
+    """The request message of `ListBankRecalls`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    WAITING_ONLY_FIELD_NUMBER: builtins.int
+    TRANSACTION_ID_FIELD_NUMBER: builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    waiting_only: builtins.bool
+    """True to return only the recalls that are open or accepted. A page can then be empty although more follow."""
+    transaction_id: builtins.str
+    """If set, only the recalls of the payment with this transaction ID are returned."""
+    page_token: builtins.str
+    """The `next_page_token` of the previous page, or empty for the first page."""
+    def _unary_response(self) -> ListBankRecallsResponse: ...
+    def _paged_response(self) -> ListBankRecallsResponse: ...
+    def __init__(
+        self,
+        *,
+        waiting_only: builtins.bool = ...,
+        transaction_id: builtins.str = ...,
+        page_token: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["page_token", b"page_token", "transaction_id", b"transaction_id", "waiting_only", b"waiting_only"]) -> None: ...
+
+Global___ListBankRecallsRequest: typing_extensions.TypeAlias = ListBankRecallsRequest
+
+@typing.final
+class ListBankRecallsResponse(google.protobuf.message.Message):
+    """The response message of `ListBankRecalls`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RECALLS_FIELD_NUMBER: builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    next_page_token: builtins.str
+    """The token for the next page. It is empty on the last page."""
+    @property
+    def recalls(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_recall_pb2.PaymentRecall]:
+        """Up to 200 recalls."""
+
+    def __init__(
+        self,
+        *,
+        recalls: collections.abc.Iterable[interbank.v1.payment_recall_pb2.PaymentRecall] | None = ...,
+        next_page_token: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "recalls", b"recalls"]) -> None: ...
+
+Global___ListBankRecallsResponse: typing_extensions.TypeAlias = ListBankRecallsResponse
+
+@typing.final
+class AcceptRecallRequest(google.protobuf.message.Message):
+    """The request message of `AcceptRecall`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RECALL_ID_FIELD_NUMBER: builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+    recall_id: builtins.str
+    """The ID of the recall. Required."""
+    amount_minor: builtins.int
+    """The amount to return, in minor units. The default is everything that has not been refunded."""
+    def _unary_response(self) -> AcceptRecallResponse: ...
+    def __init__(
+        self,
+        *,
+        recall_id: builtins.str = ...,
+        amount_minor: builtins.int | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "recall_id", b"recall_id"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_amount_minor", b"_amount_minor"]) -> typing.Literal["amount_minor"] | None: ...
+
+Global___AcceptRecallRequest: typing_extensions.TypeAlias = AcceptRecallRequest
+
+@typing.final
+class AcceptRecallResponse(google.protobuf.message.Message):
+    """The response message of `AcceptRecall`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RECALL_FIELD_NUMBER: builtins.int
+    @property
+    def recall(self) -> interbank.v1.payment_recall_pb2.PaymentRecall:
+        """The recall in its new state."""
+
+    def __init__(
+        self,
+        *,
+        recall: interbank.v1.payment_recall_pb2.PaymentRecall | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["recall", b"recall"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["recall", b"recall"]) -> None: ...
+
+Global___AcceptRecallResponse: typing_extensions.TypeAlias = AcceptRecallResponse
+
+@typing.final
+class RefuseRecallRequest(google.protobuf.message.Message):
+    """The request message of `RefuseRecall`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RECALL_ID_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    recall_id: builtins.str
+    """The ID of the recall. Required."""
+    reason: builtins.str
+    """The reason, which the other bank and the operator see: up to 140 characters on one line. Required."""
+    def _unary_response(self) -> RefuseRecallResponse: ...
+    def __init__(
+        self,
+        *,
+        recall_id: builtins.str = ...,
+        reason: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["reason", b"reason", "recall_id", b"recall_id"]) -> None: ...
+
+Global___RefuseRecallRequest: typing_extensions.TypeAlias = RefuseRecallRequest
+
+@typing.final
+class RefuseRecallResponse(google.protobuf.message.Message):
+    """The response message of `RefuseRecall`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RECALL_FIELD_NUMBER: builtins.int
+    @property
+    def recall(self) -> interbank.v1.payment_recall_pb2.PaymentRecall:
+        """The recall in its new state."""
+
+    def __init__(
+        self,
+        *,
+        recall: interbank.v1.payment_recall_pb2.PaymentRecall | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["recall", b"recall"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["recall", b"recall"]) -> None: ...
+
+Global___RefuseRecallResponse: typing_extensions.TypeAlias = RefuseRecallResponse

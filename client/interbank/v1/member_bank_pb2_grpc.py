@@ -59,6 +59,26 @@ class MemberBankServiceStub(object):
                 request_serializer=interbank_dot_v1_dot_member__bank__pb2.ListBankPaymentsRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_member__bank__pb2.ListBankPaymentsResponse.FromString,
                 _registered_method=True)
+        self.RecallPayment = channel.unary_unary(
+                '/interbank.v1.MemberBankService/RecallPayment',
+                request_serializer=interbank_dot_v1_dot_member__bank__pb2.RecallPaymentRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_member__bank__pb2.RecallPaymentResponse.FromString,
+                _registered_method=True)
+        self.ListBankRecalls = channel.unary_unary(
+                '/interbank.v1.MemberBankService/ListBankRecalls',
+                request_serializer=interbank_dot_v1_dot_member__bank__pb2.ListBankRecallsRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_member__bank__pb2.ListBankRecallsResponse.FromString,
+                _registered_method=True)
+        self.AcceptRecall = channel.unary_unary(
+                '/interbank.v1.MemberBankService/AcceptRecall',
+                request_serializer=interbank_dot_v1_dot_member__bank__pb2.AcceptRecallRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_member__bank__pb2.AcceptRecallResponse.FromString,
+                _registered_method=True)
+        self.RefuseRecall = channel.unary_unary(
+                '/interbank.v1.MemberBankService/RefuseRecall',
+                request_serializer=interbank_dot_v1_dot_member__bank__pb2.RefuseRecallRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_member__bank__pb2.RefuseRecallResponse.FromString,
+                _registered_method=True)
 
 
 class MemberBankServiceServicer(object):
@@ -113,6 +133,50 @@ class MemberBankServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RecallPayment(self, request, context):
+        """Asks the payee's bank to return a payment of one of the calling bank's customers. It moves no money. While a
+        recall with the same reason and note is waiting, the call returns that recall.
+
+        Errors:
+
+        - `NOT_FOUND`: the bank took part in no committed transaction with this ID.
+        - `FAILED_PRECONDITION`: the transaction is no payment from this bank to another bank, is 13 months old, has been
+        refunded in full, or has another recall waiting, or a limit on the number of recalls is reached.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListBankRecalls(self, request, context):
+        """Returns a page of the recalls that the bank has requested or has been asked to answer, newest first.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AcceptRecall(self, request, context):
+        """Accepts a recall as the payee's bank. If the bank keeps its own ledger, the reversal runs at once. Otherwise it
+        waits until an operator confirms it. A repeat never returns money twice. If the reversal is declined, the recall
+        is open again, and has a `decline`.
+
+        Errors:
+
+        - `NOT_FOUND`: the bank has no recall with this ID.
+        - `PERMISSION_DENIED`: the bank has requested this recall.
+        - `FAILED_PRECONDITION`: the recall has ended or has another answer, or too little is left to refund.
+        - `UNAVAILABLE`: a bank is unavailable. The acceptance may have been recorded, so retry the call.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RefuseRecall(self, request, context):
+        """Refuses a recall as the payee's bank. A repeat changes nothing. It has the errors of `AcceptRecall`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_MemberBankServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -135,6 +199,26 @@ def add_MemberBankServiceServicer_to_server(servicer, server):
                     servicer.ListBankPayments,
                     request_deserializer=interbank_dot_v1_dot_member__bank__pb2.ListBankPaymentsRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_member__bank__pb2.ListBankPaymentsResponse.SerializeToString,
+            ),
+            'RecallPayment': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecallPayment,
+                    request_deserializer=interbank_dot_v1_dot_member__bank__pb2.RecallPaymentRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_member__bank__pb2.RecallPaymentResponse.SerializeToString,
+            ),
+            'ListBankRecalls': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListBankRecalls,
+                    request_deserializer=interbank_dot_v1_dot_member__bank__pb2.ListBankRecallsRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_member__bank__pb2.ListBankRecallsResponse.SerializeToString,
+            ),
+            'AcceptRecall': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcceptRecall,
+                    request_deserializer=interbank_dot_v1_dot_member__bank__pb2.AcceptRecallRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_member__bank__pb2.AcceptRecallResponse.SerializeToString,
+            ),
+            'RefuseRecall': grpc.unary_unary_rpc_method_handler(
+                    servicer.RefuseRecall,
+                    request_deserializer=interbank_dot_v1_dot_member__bank__pb2.RefuseRecallRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_member__bank__pb2.RefuseRecallResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -250,6 +334,114 @@ class MemberBankService(object):
             '/interbank.v1.MemberBankService/ListBankPayments',
             interbank_dot_v1_dot_member__bank__pb2.ListBankPaymentsRequest.SerializeToString,
             interbank_dot_v1_dot_member__bank__pb2.ListBankPaymentsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecallPayment(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.MemberBankService/RecallPayment',
+            interbank_dot_v1_dot_member__bank__pb2.RecallPaymentRequest.SerializeToString,
+            interbank_dot_v1_dot_member__bank__pb2.RecallPaymentResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListBankRecalls(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.MemberBankService/ListBankRecalls',
+            interbank_dot_v1_dot_member__bank__pb2.ListBankRecallsRequest.SerializeToString,
+            interbank_dot_v1_dot_member__bank__pb2.ListBankRecallsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AcceptRecall(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.MemberBankService/AcceptRecall',
+            interbank_dot_v1_dot_member__bank__pb2.AcceptRecallRequest.SerializeToString,
+            interbank_dot_v1_dot_member__bank__pb2.AcceptRecallResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RefuseRecall(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.MemberBankService/RefuseRecall',
+            interbank_dot_v1_dot_member__bank__pb2.RefuseRecallRequest.SerializeToString,
+            interbank_dot_v1_dot_member__bank__pb2.RefuseRecallResponse.FromString,
             options,
             channel_credentials,
             insecure,

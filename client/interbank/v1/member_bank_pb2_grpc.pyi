@@ -92,7 +92,71 @@ _MemberBankServiceListBankPaymentsType = typing_extensions.TypeVar(
     ],
 )
 
-class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType, _MemberBankServiceGetBankReportType, _MemberBankServiceConfirmClaimType, _MemberBankServiceListBankPaymentsType]):
+_MemberBankServiceRecallPaymentType = typing_extensions.TypeVar(
+    '_MemberBankServiceRecallPaymentType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.RecallPaymentRequest,
+        interbank.v1.member_bank_pb2.RecallPaymentResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.RecallPaymentRequest,
+        interbank.v1.member_bank_pb2.RecallPaymentResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.RecallPaymentRequest,
+        interbank.v1.member_bank_pb2.RecallPaymentResponse,
+    ],
+)
+
+_MemberBankServiceListBankRecallsType = typing_extensions.TypeVar(
+    '_MemberBankServiceListBankRecallsType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.ListBankRecallsRequest,
+        interbank.v1.member_bank_pb2.ListBankRecallsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.ListBankRecallsRequest,
+        interbank.v1.member_bank_pb2.ListBankRecallsResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.ListBankRecallsRequest,
+        interbank.v1.member_bank_pb2.ListBankRecallsResponse,
+    ],
+)
+
+_MemberBankServiceAcceptRecallType = typing_extensions.TypeVar(
+    '_MemberBankServiceAcceptRecallType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.AcceptRecallRequest,
+        interbank.v1.member_bank_pb2.AcceptRecallResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.AcceptRecallRequest,
+        interbank.v1.member_bank_pb2.AcceptRecallResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.AcceptRecallRequest,
+        interbank.v1.member_bank_pb2.AcceptRecallResponse,
+    ],
+)
+
+_MemberBankServiceRefuseRecallType = typing_extensions.TypeVar(
+    '_MemberBankServiceRefuseRecallType',
+    grpc.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.RefuseRecallRequest,
+        interbank.v1.member_bank_pb2.RefuseRecallResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.RefuseRecallRequest,
+        interbank.v1.member_bank_pb2.RefuseRecallResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.RefuseRecallRequest,
+        interbank.v1.member_bank_pb2.RefuseRecallResponse,
+    ],
+)
+
+class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType, _MemberBankServiceGetBankReportType, _MemberBankServiceConfirmClaimType, _MemberBankServiceListBankPaymentsType, _MemberBankServiceRecallPaymentType, _MemberBankServiceListBankRecallsType, _MemberBankServiceAcceptRecallType, _MemberBankServiceRefuseRecallType]):
     """Serves a member bank with what concerns that bank alone. The gateway serves it.
 
     The caller's certificate identifies the bank, so no request names it. Every call fails with `PERMISSION_DENIED`
@@ -118,6 +182,22 @@ class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType, 
             interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
             interbank.v1.member_bank_pb2.ListBankPaymentsResponse,
         ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.member_bank_pb2.RecallPaymentRequest,
+            interbank.v1.member_bank_pb2.RecallPaymentResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.member_bank_pb2.ListBankRecallsRequest,
+            interbank.v1.member_bank_pb2.ListBankRecallsResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.member_bank_pb2.AcceptRecallRequest,
+            interbank.v1.member_bank_pb2.AcceptRecallResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            interbank.v1.member_bank_pb2.RefuseRecallRequest,
+            interbank.v1.member_bank_pb2.RefuseRecallResponse,
+        ],
     ], channel: grpc.Channel) -> None: ...
 
     @typing.overload
@@ -137,6 +217,22 @@ class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType, 
         grpc.aio.UnaryUnaryMultiCallable[
             interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
             interbank.v1.member_bank_pb2.ListBankPaymentsResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.member_bank_pb2.RecallPaymentRequest,
+            interbank.v1.member_bank_pb2.RecallPaymentResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.member_bank_pb2.ListBankRecallsRequest,
+            interbank.v1.member_bank_pb2.ListBankRecallsResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.member_bank_pb2.AcceptRecallRequest,
+            interbank.v1.member_bank_pb2.AcceptRecallResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            interbank.v1.member_bank_pb2.RefuseRecallRequest,
+            interbank.v1.member_bank_pb2.RefuseRecallResponse,
         ],
     ], channel: grpc.aio.Channel) -> None: ...
 
@@ -172,6 +268,36 @@ class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType, 
     - `INVALID_ARGUMENT`: a filter is malformed, or the account is at another bank.
     """
 
+    RecallPayment: _MemberBankServiceRecallPaymentType
+    """Asks the payee's bank to return a payment of one of the calling bank's customers. It moves no money. While a
+    recall with the same reason and note is waiting, the call returns that recall.
+
+    Errors:
+
+    - `NOT_FOUND`: the bank took part in no committed transaction with this ID.
+    - `FAILED_PRECONDITION`: the transaction is no payment from this bank to another bank, is 13 months old, has been
+      refunded in full, or has another recall waiting, or a limit on the number of recalls is reached.
+    """
+
+    ListBankRecalls: _MemberBankServiceListBankRecallsType
+    """Returns a page of the recalls that the bank has requested or has been asked to answer, newest first."""
+
+    AcceptRecall: _MemberBankServiceAcceptRecallType
+    """Accepts a recall as the payee's bank. If the bank keeps its own ledger, the reversal runs at once. Otherwise it
+    waits until an operator confirms it. A repeat never returns money twice. If the reversal is declined, the recall
+    is open again, and has a `decline`.
+
+    Errors:
+
+    - `NOT_FOUND`: the bank has no recall with this ID.
+    - `PERMISSION_DENIED`: the bank has requested this recall.
+    - `FAILED_PRECONDITION`: the recall has ended or has another answer, or too little is left to refund.
+    - `UNAVAILABLE`: a bank is unavailable. The acceptance may have been recorded, so retry the call.
+    """
+
+    RefuseRecall: _MemberBankServiceRefuseRecallType
+    """Refuses a recall as the payee's bank. A repeat changes nothing. It has the errors of `AcceptRecall`."""
+
 MemberBankServiceAsyncStub: typing_extensions.TypeAlias = MemberBankServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.member_bank_pb2.GetBankStatusRequest,
@@ -188,6 +314,22 @@ MemberBankServiceAsyncStub: typing_extensions.TypeAlias = MemberBankServiceStub[
     grpc.aio.UnaryUnaryMultiCallable[
         interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
         interbank.v1.member_bank_pb2.ListBankPaymentsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.RecallPaymentRequest,
+        interbank.v1.member_bank_pb2.RecallPaymentResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.ListBankRecallsRequest,
+        interbank.v1.member_bank_pb2.ListBankRecallsResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.AcceptRecallRequest,
+        interbank.v1.member_bank_pb2.AcceptRecallResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        interbank.v1.member_bank_pb2.RefuseRecallRequest,
+        interbank.v1.member_bank_pb2.RefuseRecallResponse,
     ],
 ]
 
@@ -250,5 +392,55 @@ class MemberBankServiceServicer(metaclass=abc.ABCMeta):
         - `NOT_FOUND`: the window does not exist yet.
         - `INVALID_ARGUMENT`: a filter is malformed, or the account is at another bank.
         """
+
+    @abc.abstractmethod
+    def RecallPayment(
+        self,
+        request: interbank.v1.member_bank_pb2.RecallPaymentRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.member_bank_pb2.RecallPaymentResponse, collections.abc.Awaitable[interbank.v1.member_bank_pb2.RecallPaymentResponse]]:
+        """Asks the payee's bank to return a payment of one of the calling bank's customers. It moves no money. While a
+        recall with the same reason and note is waiting, the call returns that recall.
+
+        Errors:
+
+        - `NOT_FOUND`: the bank took part in no committed transaction with this ID.
+        - `FAILED_PRECONDITION`: the transaction is no payment from this bank to another bank, is 13 months old, has been
+          refunded in full, or has another recall waiting, or a limit on the number of recalls is reached.
+        """
+
+    @abc.abstractmethod
+    def ListBankRecalls(
+        self,
+        request: interbank.v1.member_bank_pb2.ListBankRecallsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.member_bank_pb2.ListBankRecallsResponse, collections.abc.Awaitable[interbank.v1.member_bank_pb2.ListBankRecallsResponse]]:
+        """Returns a page of the recalls that the bank has requested or has been asked to answer, newest first."""
+
+    @abc.abstractmethod
+    def AcceptRecall(
+        self,
+        request: interbank.v1.member_bank_pb2.AcceptRecallRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.member_bank_pb2.AcceptRecallResponse, collections.abc.Awaitable[interbank.v1.member_bank_pb2.AcceptRecallResponse]]:
+        """Accepts a recall as the payee's bank. If the bank keeps its own ledger, the reversal runs at once. Otherwise it
+        waits until an operator confirms it. A repeat never returns money twice. If the reversal is declined, the recall
+        is open again, and has a `decline`.
+
+        Errors:
+
+        - `NOT_FOUND`: the bank has no recall with this ID.
+        - `PERMISSION_DENIED`: the bank has requested this recall.
+        - `FAILED_PRECONDITION`: the recall has ended or has another answer, or too little is left to refund.
+        - `UNAVAILABLE`: a bank is unavailable. The acceptance may have been recorded, so retry the call.
+        """
+
+    @abc.abstractmethod
+    def RefuseRecall(
+        self,
+        request: interbank.v1.member_bank_pb2.RefuseRecallRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[interbank.v1.member_bank_pb2.RefuseRecallResponse, collections.abc.Awaitable[interbank.v1.member_bank_pb2.RefuseRecallResponse]]:
+        """Refuses a recall as the payee's bank. A repeat changes nothing. It has the errors of `AcceptRecall`."""
 
 def add_MemberBankServiceServicer_to_server(servicer: MemberBankServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -930,6 +930,7 @@ class BankPosition(google.protobuf.message.Message):
     CLAIMS_MINOR_FIELD_NUMBER: builtins.int
     CAP_MINOR_FIELD_NUMBER: builtins.int
     CAP_USED_MINOR_FIELD_NUMBER: builtins.int
+    RECALLS_TO_ANSWER_FIELD_NUMBER: builtins.int
     net_minor: builtins.str
     """The net amount that the other banks owe this bank, which is `open_window_minor` plus `claims_minor` minus
     `debts_minor`. It is negative if the bank owes money.
@@ -948,6 +949,8 @@ class BankPosition(google.protobuf.message.Message):
     """The amount that counts towards the cap, including open authorizations and payments in flight. It can be
     negative, and it can exceed the cap.
     """
+    recalls_to_answer: builtins.int
+    """The number of payment recalls that are waiting for this bank's answer."""
     def __init__(
         self,
         *,
@@ -958,8 +961,9 @@ class BankPosition(google.protobuf.message.Message):
         claims_minor: builtins.str = ...,
         cap_minor: builtins.str = ...,
         cap_used_minor: builtins.str = ...,
+        recalls_to_answer: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cap_minor", b"cap_minor", "cap_used_minor", b"cap_used_minor", "claims_minor", b"claims_minor", "debts_minor", b"debts_minor", "net_minor", b"net_minor", "open_window", b"open_window", "open_window_minor", b"open_window_minor"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cap_minor", b"cap_minor", "cap_used_minor", b"cap_used_minor", "claims_minor", b"claims_minor", "debts_minor", b"debts_minor", "net_minor", b"net_minor", "open_window", b"open_window", "open_window_minor", b"open_window_minor", "recalls_to_answer", b"recalls_to_answer"]) -> None: ...
 
 Global___BankPosition: typing_extensions.TypeAlias = BankPosition
 

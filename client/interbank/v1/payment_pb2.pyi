@@ -1841,7 +1841,8 @@ class Payment(google.protobuf.message.Message):
     """
     reversed_by: builtins.str
     """For a refund that an operator ordered on behalf of the payee, the operator's name, or `@operator` if a
-    recovery has lost the name. `memo` then contains the reason. It is empty for all other transactions.
+    recovery has lost the name. `memo` then contains the reason. For a payment that was recalled, it is the name of
+    the payee's bank, and `memo` is the recall's ID. It is empty for all other transactions.
     """
     is_payout: builtins.bool
     """True for the withdrawal of a payout, and for the deposit that puts a payout back. It is set in a customer's

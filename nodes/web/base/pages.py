@@ -23,7 +23,7 @@ from interbank.names import transaction_id_from_key
 from interbank.v1 import checkout_pb2
 from nodes.core import kinds
 from nodes.core.closed_loop.short_references import short_reference
-from nodes.presentation import cautions
+from nodes.presentation import cautions, payment_recalls
 from nodes.presentation.declines import explain_decline
 from nodes.presentation.explain import describe_request_state
 from nodes.presentation.html import template_environment
@@ -103,6 +103,7 @@ def load_templates(*packages: str) -> jinja2.Environment:
     templates.install_gettext_callables(i18n._, i18n.ngettext, newstyle=True, pgettext=i18n.pgettext)  # type: ignore[attr-defined]
     templates.globals["language"] = lambda: i18n.language_tag(i18n.current_locale.get())
     templates.globals["cautions"] = cautions
+    templates.globals["recall_words"] = payment_recalls
     templates.filters.update(time=_format_time, account=_format_account)
     templates.filters.update(reason=describe_decline, cause=explain_decline, sentence=to_sentence)
     templates.filters.update(view=PaymentView.from_proto, role=describe_role, enum=_enum_name)

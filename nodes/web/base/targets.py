@@ -45,6 +45,8 @@ PAGES = (
     "/payouts/{}",
     "/proposals",
     "/proposals/{}",
+    "/recalls",
+    "/recalls/{}",
     "/reconciliation",
     "/reconciliation/{}",
     "/reversals/{}",

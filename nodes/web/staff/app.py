@@ -16,6 +16,7 @@ from nodes.web.staff.members import member_import, payout_iban, user_tasks, user
 from nodes.web.staff.money import (
     accounts,
     drawers,
+    payment_recalls,
     payments,
     payout_evidence,
     payouts,
@@ -52,6 +53,7 @@ _STAFF_SCREENS = Screens(
             reconciliation,
             payments,
             reversals,
+            payment_recalls,
             in_doubt,
             proposals,
             audit_log,

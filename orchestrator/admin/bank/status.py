@@ -127,6 +127,7 @@ def _position_to_json(position: BankPosition) -> dict[str, Any]:
         "claims_minor": int(position.claims_minor),
         "cap_minor": int(position.cap_minor) if position.cap_minor else None,
         "cap_used_minor": int(position.cap_used_minor),
+        "recalls_to_answer": position.recalls_to_answer,
     }
 
 
@@ -176,6 +177,7 @@ def _summary_rows(status: BankStatus) -> Iterator[tuple[str, str]]:
             yield "Cap", f"{money(used_minor)} of {money(cap_minor)} used{share}"
         else:
             yield "Cap", "none"
+        yield "Recalls", f"{position.recalls_to_answer or 'none'} to answer"
     else:
         yield "Position", "unknown"
     if status.node and status.node.HasField("bank"):

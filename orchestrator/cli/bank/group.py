@@ -4,6 +4,7 @@ import click
 
 from orchestrator.cli.bank.confirm import bank_confirm
 from orchestrator.cli.bank.payments import bank_payments, bank_report
+from orchestrator.cli.bank.recalls import bank_recall
 from orchestrator.cli.bank.status import bank_status
 from orchestrator.cli.options import Group
 
@@ -22,3 +23,4 @@ bank.add_command(bank_status)
 bank.add_command(bank_report)
 bank.add_command(bank_payments)
 bank.add_command(bank_confirm)
+bank.add_command(bank_recall)

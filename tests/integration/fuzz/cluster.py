@@ -53,6 +53,7 @@ from interbank.v1 import (
     operator_pb2_grpc,
     passkey_pb2_grpc,
     payment_pb2_grpc,
+    payment_recall_pb2_grpc,
     payout_pb2_grpc,
     proposal_pb2_grpc,
     reconciliation_pb2_grpc,
@@ -101,6 +102,7 @@ from nodes.gateway.services.events.service import FeedService
 from nodes.gateway.services.events.webhooks import WebhookService
 from nodes.gateway.services.member_banks.registration import BankRegistrationService
 from nodes.gateway.services.operations.service import OperatorService
+from nodes.gateway.services.payment_recalls.service import PaymentRecallService
 from nodes.gateway.services.payments.files import FileService
 from nodes.gateway.services.payments.service import PaymentService
 from nodes.gateway.services.payments.submitter import Submitter
@@ -198,6 +200,7 @@ SERVICES = {
         "interbank.v1.RegistryService",
         "interbank.v1.CustomerService",
         "interbank.v1.MemberBankService",
+        "interbank.v1.PaymentRecallService",
         "interbank.v1.ActivationService",
         "interbank.v1.OidcService",
         "interbank.v1.PasskeyService",
@@ -642,6 +645,9 @@ class FuzzCluster:
         member_bank_pb2_grpc.add_MemberBankServiceServicer_to_server(
             MemberBankService(self.gateway, audit_log, self.access, submitter), services
         )
+        payment_recall_pb2_grpc.add_PaymentRecallServiceServicer_to_server(
+            recalls := PaymentRecallService(self.gateway, audit_log, submitter), services
+        )
         activation_pb2_grpc.add_ActivationServiceServicer_to_server(
             ActivationService(self.gateway, audit_log, self.access, submitter), services
         )
@@ -673,6 +679,7 @@ class FuzzCluster:
             statements,
             payouts,
             settlement,
+            recalls,
         )
         self.proposals = ProposalService(self.gateway, audit_log, self.access, servicers, b"secret")
         proposal_pb2_grpc.add_ProposalServiceServicer_to_server(self.proposals, services)

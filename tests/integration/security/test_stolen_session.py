@@ -72,7 +72,7 @@ READS = names("""
 LOGOUT, ACCEPT = "PaymentService/Logout", "ProposalService/AcceptProposal"
 PROTECTIVE = names("""
     OperatorService/RetryInDoubt OperatorService/AuthorizeChaos ProposalService/RejectProposal
-    PayoutService/PlanPayoutRun PayoutService/DownloadPayoutFile
+    PayoutService/PlanPayoutRun PayoutService/DownloadPayoutFile PaymentRecallService/RejectPaymentRecall
 """)
 """What an operator's session can do without the passkey."""
 _WHY = {"reason": "why", "operator_password": "dave123"}

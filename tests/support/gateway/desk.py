@@ -22,6 +22,7 @@ from nodes.gateway.services.bulk_funding.service import FundingService
 from nodes.gateway.services.cash.service import CashService
 from nodes.gateway.services.credentials.api_keys import ApiKeyService
 from nodes.gateway.services.operations.service import OperatorService
+from nodes.gateway.services.payment_recalls.service import PaymentRecallService
 from nodes.gateway.services.payouts.service import PayoutService
 from nodes.gateway.services.proposals.gate import ApprovalGate, may_need_approval
 from nodes.gateway.services.proposals.service import AwaitingApproval, ProposalService
@@ -86,6 +87,7 @@ class Desk:
             ),
             ReconciliationService(gateway.engine, gateway.audit, "INR"),
             OperatorService(gateway.engine, gateway.audit),
+            PaymentRecallService(gateway.engine, gateway.audit, gateway.submitter),
             PayoutService(gateway.engine, gateway.audit, gateway.access, gateway.submitter),
         ]
         self.proposals = ProposalService(

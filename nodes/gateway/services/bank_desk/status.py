@@ -8,6 +8,7 @@ from nodes.core.limits import CAP_WARNING
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.payment_recalls.reminders import add_recalls
 from nodes.gateway.services.settlement.positions import read_position
 from nodes.telemetry.warning_codes import WarningCode
 from nodes.wire.codec import timestamp_to_proto
@@ -29,7 +30,9 @@ async def read_status(engine: PaymentEngine, access: Access, bank: str) -> pb.Ge
         _add_warnings(status, coordinator)
         return status
 
-    return await engine.query(read)
+    status = await engine.query(read)
+    await add_recalls(engine, status)
+    return status
 
 
 def _add_debts(status: pb.GetBankStatusResponse, coordinator: Coordinator) -> None:

@@ -7,7 +7,7 @@ from fastapi import APIRouter, Depends, Request, Response
 
 from interbank import NotFound
 from interbank.names import TRANSACTION_ID_RULE, is_payment_id, parse_transaction_id
-from interbank.v1 import admin_pb2, checkout_pb2, operator_pb2, payment_pb2
+from interbank.v1 import admin_pb2, checkout_pb2, operator_pb2, payment_pb2, payment_recall_pb2
 from nodes.core.kinds import GATEWAY_ONLY, REFUNDABLE, WITHOUT_POSTING
 from nodes.core.models import Kind, Outcome, Reason
 from nodes.http_server.problems import invalid_request
@@ -93,6 +93,7 @@ async def _describe(console: Console, session: Session, trace: operator_pb2.Paym
         "evidence": evidence,
         "payment": trace.payment,
         "may_reverse": session.role == "operator" and reversible_minor(trace.payment) > 0,
+        "recalls": await _list_recalls(console, session, trace.payment),
         "has_banks": Kind(trace.kind) not in GATEWAY_ONLY,
         "has_posting": Kind(trace.kind) not in WITHOUT_POSTING,
         "settled_window": Kind(trace.kind) is Kind.SETTLEMENT and int.from_bytes(trace.reference.payment_id[:8]),
@@ -101,6 +102,17 @@ async def _describe(console: Console, session: Session, trace: operator_pb2.Paym
         "timeline": [] if session.role == "customer" else make_timeline(evidence),
         **NAMES,
     }
+
+
+async def _list_recalls(
+    console: Console, session: Session, payment: payment_pb2.Payment
+) -> Sequence[payment_recall_pb2.PaymentRecall]:
+    """Return the recalls of a payment between two banks. They are for staff, and never for its payer or payee."""
+    banks = {account.partition("@")[2] for account in (payment.payer_account, payment.payee_account)}
+    if session.role == "customer" or len(banks) == 1 or Kind(payment.kind) not in REFUNDABLE:
+        return []
+    query = payment_recall_pb2.ListPaymentRecallsRequest(transaction_id=payment.transaction_id)
+    return (await session.call(console, query)).recalls
 
 
 async def _name_parties(console: Console, session: Session, payment: payment_pb2.Payment) -> dict[str, str]:

@@ -4,11 +4,12 @@ The gateway checks the reconciliation and the overdue payouts by itself, and rep
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable
 from typing import NamedTuple
 
 from interbank import ClientError, PermissionDenied, Unauthenticated
-from interbank.v1 import bank_statement_pb2, payout_pb2, settlement_pb2
+from interbank.v1 import bank_statement_pb2, payment_recall_pb2, payout_pb2, settlement_pb2
 from nodes.presentation import payouts
 from nodes.telemetry.warning_codes import WarningCode
 from nodes.web.base.sessions import Session
@@ -40,10 +41,11 @@ class Task(NamedTuple):
 
 
 async def find_tasks(console: StaffConsole, session: Session) -> list[Task]:
-    """Return the open debts, unmatched transfers and payouts that wait. A check that fails is itself a task."""
+    """Return the debts, transfers, recalls and payouts that wait. A check that fails is itself a task."""
     found = await asyncio.gather(
         _or_unknown(_find_debts(console, session), "The debts between the banks", "/settlement"),
         _or_unknown(_find_transfers(console, session), "The unmatched transfers", "/top-ups"),
+        _or_unknown(_find_recalls(console, session), "The recalls between banks", "/recalls"),
         _or_unknown(_find_runs(console, session), "The payout runs", "/payouts"),
         *(
             _or_unknown(_find_requests(console, session, bank), "The members' requests for payouts", "/payouts")
@@ -83,6 +85,21 @@ async def _find_transfers(console: StaffConsole, session: Session) -> list[Task]
     count = len(listed.transfers)
     text = f"{'More than ' if listed.next_page_token else ''}{count} bank transfers are unmatched"
     return [Task("1 bank transfer is unmatched" if count == 1 else text, "/top-ups#unmatched")] if count else []
+
+
+async def _find_recalls(console: StaffConsole, session: Session) -> list[Task]:
+    query, states = payment_recall_pb2.ListPaymentRecallsRequest(waiting_only=True), Counter[int]()
+    async for listed in session.pages(console, query, _TIMEOUT_S):
+        states.update(recall.state for recall in listed.recalls)
+    tasks = []
+    for state, awaited in (
+        (payment_recall_pb2.PAYMENT_RECALL_STATE_ACCEPTED, "an operator's confirmation"),
+        (payment_recall_pb2.PAYMENT_RECALL_STATE_OPEN, "a bank's answer"),
+    ):
+        if count := states[state]:
+            recalls = "1 recall is" if count == 1 else f"{count:,} recalls are"
+            tasks.append(Task(f"{recalls} waiting for {awaited}", "/recalls?waiting=true"))
+    return tasks
 
 
 async def _find_runs(console: StaffConsole, session: Session) -> list[Task]:

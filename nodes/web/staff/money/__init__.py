@@ -1,1 +1,1 @@
-"""The treasurer's screens: accounts, payments, reversals, top-ups, settlement, payouts and the reconciliation."""
+"""The treasurer's screens: accounts, payments, recalls, top-ups, settlement, payouts and the reconciliation."""

@@ -244,7 +244,7 @@ def test_every_command_has_examples_and_the_same_forms_of_output(args, command):
         return  # it has the one form that Prometheus reads
     [output] = [option for option in command.params if "--output" in option.opts]
     assert "-o" in output.opts
-    with_csv = dict.fromkeys(("books", "bank report", "bank payments"), ("csv",))
+    with_csv = dict.fromkeys(("books", "bank report", "bank payments", "bank recall ls", "recall ls"), ("csv",))
     files = (with_csv | {"shell": ("csv", "camt053", "camt053.08")}).get(args, ())
     assert list(output.type.choices) == ["table", "wide", "json", *files]
 

@@ -26,6 +26,7 @@ def folder(tmp_path):
         "settlement",
         "books",
         "payout ls",
+        "recall ls",
         "payout run --members --out payouts",
         "account ls",
         "account freeze alice@HDFC --reason why",

@@ -125,6 +125,11 @@ COMMANDS = {
         "transaction_ids": ("", f'transaction_ids: "{PAYMENT}" is_cash: true'),
         "--undo": ("--undo", f'transaction_ids: "{PAYMENT}" actor:'),
     }),
+    **{f"recall {verb}": Command("rcl_1 --reason why", f"{verb.title()}PaymentRecallRequest", {
+        **BY,
+        **REASON,
+        "recall_id": ("", 'recall_id: "rcl_1"'),
+    }) for verb in ("confirm", "reject")},
     "account deposit-file": funding_file("DEPOSIT"),
     "account withdraw-file": funding_file("WITHDRAWAL"),
     "account deposit-statement": Command("may.xml --yes", "ImportStatementRequest", {
@@ -282,6 +287,7 @@ MOVE_NO_MONEY = {
     "indoubt": "ls retry",
     "payment": "explain ls show",
     "payout": "check ls show",
+    "recall": "ls",
     "settlement": "export ls positions show",
     "user": "disable enable hash-password invite keys ls mandates passwd revoke-key revoke-mandate secure",
 }
@@ -315,6 +321,7 @@ def respond(request):
         "ListPayouts": lambda: {"payouts": [{"id": "P2"}]} if request.run_id == "RUN2" else {},
         "GetPayoutRun": lambda: {"run": run},
         "GetReconciliation": lambda: {"currency": "EUR"},
+        "ListPaymentRecalls": lambda: {"recalls": [{"amount_minor": 5}]},
         "ListInDoubt": lambda: {"holds": [{"key": {"payment_id": HELD[0], "payer": HELD[1]}}]},
         "Reconcile": lambda: {"stopped": "restored"},
     }.get(name, dict)()

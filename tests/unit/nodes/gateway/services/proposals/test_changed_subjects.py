@@ -38,6 +38,7 @@ from tests.support.gateway.desk import AS_DAVE, DEPOSIT, METHODS, path_of
 from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.engine import OPERATOR
 from tests.support.gateway.funding import OPENING_MINOR, LedgerConnection
+from tests.support.gateway.recalls import accept_a_recall
 from tests.support.timing import until
 
 IBAN, OTHER_IBAN = "DE02120300000000202051", "NL91ABNA0417164300"
@@ -215,6 +216,10 @@ async def refund_a_part(stage):
     await stage.gateway.engine.pay(refund, Consent("token", fingerprint(refund), clock.now_us()))
 
 
+async def reject_recall(stage):
+    await stage.run("RejectPaymentRecall", recall_id=stage.recall_id, **BY_ROOT)
+
+
 async def revoke_key(stage):
     await stage.run("RevokeUserApiKey", **stage.fields, actor="root")
 
@@ -310,6 +315,11 @@ async def propose_assignments(stage):
     return await stage.propose("ResolveTransfers", transfers=chosen, reason="why")
 
 
+async def propose_recall(stage):
+    stage.paid, stage.recall_id = await accept_a_recall(stage.gateway)
+    return await stage.propose("ConfirmPaymentRecall", recall_id=stage.recall_id, amount_minor=2, reason="why")
+
+
 async def propose_reversal(stage):
     await stage.gateway.change("alice", accounts=[{"bank": "HDFC"}])
     stage.gateway.engine.coordinator.opening.clear()
@@ -395,6 +405,7 @@ STORIES = [
         ),
         [become_member, resize_float],
     ),
+    ("ConfirmPaymentRecall", propose_recall, [refund_a_part, reject_recall]),
     ("ResolveDebits", of_example("ResolveDebits"), [write_off_debit, spend_everything]),
     ("ResolveInDoubt", of_example("ResolveInDoubt"), [end_doubt]),
     ("ResolvePayouts", propose_put_back, [pay_by_hand, download_file]),
