@@ -4,19 +4,26 @@ The library allocates every cell up to the last filled one, so a file of 5 kB co
 a formula without a value for an empty cell, and it tells nothing about the format of a number.
 """
 
+import math
 import re
 from collections.abc import Mapping
 
 from interbank.lists.rows import HEAD_ROWS_MAX, ListError, name_cell, too_many_rows
 from interbank.money import EXPONENTS, own_units
 
-PERCENT, DATE, OTHER = "%", "date", "other"
-"""The kinds of number formats, apart from those such as ``00000``, which pad a number with zeros."""
+PERCENT, OTHER, UNKNOWN = "%", "other", "unknown"
+"""The kinds of number formats, apart from those such as ``00000``, which pad a number with zeros.
+
+A date is stored as a number, and has too many formats to list, so only those of numbers are known.
+"""
 _BUILT_IN_FORMATS = {0: "", 1: "", 9: PERCENT, 10: PERCENT, 49: ""}
-_BUILT_IN_FORMATS |= dict.fromkeys([*range(27, 37), *range(50, 59), *range(71, 82)], DATE)  # of Asian languages
+_BUILT_IN_FORMATS |= dict.fromkeys([*range(2, 9), *range(11, 14), *range(37, 45), 48, *range(59, 63)], OTHER)
 _UNITS = {unit for currency in EXPONENTS for unit in own_units(currency)}
 _UNSHOWN = re.compile(r'[_*].|\[\$(?P<unit>[^]-]*)[^]]*]|\[[^]]*]|["\\]')
 """The padding, the colours, the language and the quoting in a format's code."""
+_LITERALS = re.compile(r'"[^"]*"|[\\_*].|\[[^]]*]|e[+-]', re.IGNORECASE)
+"""The parts of a format's code in which a letter does not stand for a part of a date."""
+_SHOWN_DIGITS_MAX = 40
 
 
 class Unit(str):
@@ -79,15 +86,32 @@ class Survey:
 def classify_format(format_id: int, codes: Mapping[int, str]) -> str:
     """Return the entry in `Survey.formats` for one of Excel's formats. ``codes`` are those that a file defines."""
     if (code := codes.get(format_id)) is None:
-        return _BUILT_IN_FORMATS.get(format_id, OTHER)
+        return _BUILT_IN_FORMATS.get(format_id, UNKNOWN)
     if code.lower() in ("general", "@", "#", "0"):
         return ""
     if re.fullmatch("0{2,40}", code):
         return code
-    return PERCENT if "%" in code else classify_shown(_UNSHOWN.sub(r"\g<unit>", code))
+    if "%" in code:
+        return PERCENT
+    symbols = _LITERALS.sub(" ", code).lower().replace("general", "0")
+    words = re.findall(r"[^\W\d]+", symbols)
+    if not re.search("[0#?]", symbols) or not _UNITS.issuperset(words):
+        return UNKNOWN
+    return _find_unit(_UNSHOWN.sub(r"\g<unit>", code))
 
 
-def classify_shown(text: str) -> str:
+def classify_shown(text: str, value: float) -> str:
+    """Return the entry in `Survey.formats` for a number that is shown as ``text``, which may round it."""
+    digits = re.sub(r"\D", "", text)[:_SHOWN_DIGITS_MAX]
+    if not digits:  # Accountants show zero as a dash.
+        return _find_unit(text) if value == 0 and "-" in text else UNKNOWN
+    for decimals in range(len(digits) + 1):
+        if math.isclose(int(digits), abs(value) * 10**decimals, abs_tol=0.51):
+            return _find_unit(text)
+    return UNKNOWN
+
+
+def _find_unit(text: str) -> str:
     """Return the `Unit` in the text that shows a number, or else `OTHER`."""
     for word in re.findall(r"[^\s\d.,#?()+;@-]+", text):
         for unit in word, word[-1]:  # A symbol can follow its country, as in CA$.

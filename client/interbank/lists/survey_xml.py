@@ -223,7 +223,8 @@ class _OdsSheets:
         if kind == "percentage":
             number_format = PERCENT
         elif value and shown not in ("", value):
-            number_format = "0" * len(shown) if shown.lstrip("0") == value else classify_shown(shown)
+            is_padded = shown.lstrip("0") == value
+            number_format = "0" * len(shown) if is_padded else classify_shown(shown, float(value))
         self._survey.add_cell(self._rows[-1], self._columns[-1], is_filled=False)  # the far corner of a repetition
         self._count_text(len(shown) + len(cell.get("office:string-value", "")))
         self._filled.append((self._columns, number_format, bool(shown or value)))

@@ -24,6 +24,11 @@ _WORKBOOK_SIGNATURES = b"PK\x03\x04", b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1"
 _UNKNOWN_COLUMNS_MAX = 20
 _ROUNDED_NUMBER = re.compile(r"[0-9]([.,][0-9]+)?[Ee]\+[0-9]+")
 """How Excel saves a number of twelve or more digits."""
+_FORMULA_ERROR = re.compile(
+    r"#(N/A|N/D|N/B|NV|(NAME|NOM)\?|(DIV/0|VALUE|REF|NUM|NULL|SPILL|CALC|WERT|BEZUG|ZAHL|ÜBERLAUF|VALEUR)!)"
+    r"|(Err|Fehler):5[0-9]{2}"
+)
+"""How spreadsheets save a formula that has failed."""
 _SPLIT_THOUSANDS = re.compile(r"[^\d,]*\d{1,3}(,\d{2,3})*,\d{3}(\.\d+)?( ?[A-Z]{3}| ?[^\w\s,])?(?=,|$)")
 _SPLIT_DECIMALS = re.compile(r"[^\d,]*\d+,\d{1,3}(\.\d+)?( ?[A-Z]{3}| ?[^\w\s,])?(?=,|$)")
 _TOTAL = re.compile(
@@ -193,6 +198,8 @@ def _require_text(cell: str, title: str) -> str:
         raise ValueError(
             f"the {title} {quote(cell)} is {cell.kind}: format its column as text, and enter it again"
         )
+    if _FORMULA_ERROR.fullmatch(cell):
+        raise ValueError(f"the {title} {quote(cell)} is the error of a formula: correct it in the spreadsheet")
     if _ROUNDED_NUMBER.fullmatch(cell):
         raise ValueError(
             f"a spreadsheet has rounded the {title} to {cell}: format its column as text, and enter it again"

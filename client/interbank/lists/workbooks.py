@@ -11,7 +11,7 @@ from zipfile import BadZipFile
 from python_calamine import CalamineError, CalamineSheet, CalamineWorkbook, CellError, SheetTypeEnum
 
 from interbank.lists.rows import ListError, Row, TypedCell, name_cell
-from interbank.lists.survey import DATE, OTHER, PERCENT, Survey, Unit, unknown_format
+from interbank.lists.survey import OTHER, PERCENT, UNKNOWN, Survey, Unit, unknown_format
 from interbank.lists.survey_xls import survey_xls
 from interbank.lists.survey_xml import survey_archive
 from interbank.sanitize import quote
@@ -83,10 +83,10 @@ def _number_to_text(value: float, number_format: str) -> str:
     unit = number_format if isinstance(number_format, Unit) else ""
     if number_format == PERCENT:
         return TypedCell(f"{value:.2%}", "a percentage")
-    if number_format == DATE:
-        return TypedCell(str(number), "a date or a time")
     if not abs(value) < 10**_DIGITS:
         return TypedCell(str(number), f"a number that the spreadsheet has rounded to {_DIGITS} digits")
+    if number_format == UNKNOWN:
+        return TypedCell(str(number), "a date or another value in a special format")
     if number != int(number):
         return TypedCell(f"{number:f}", "a number with decimals", number, unit)
     if number_format == OTHER or unit:

@@ -89,6 +89,8 @@ def formatted(number_format):
         "[$-409]0.00",
         "_-* #,##0.00\\ _$_-",
         '0.00 "net"',
+        "0.00 €",
+        'General" €"',
     ],
 )
 def test_an_amount_may_be_shown_in_its_own_currency(number_format):
@@ -106,6 +108,32 @@ def test_the_currency_of_a_cell_is_known_in_each_format(suffix):
     assert read(saved(f"francs.{suffix}"), "CHF") == [(2, "a", 1250), (3, "b", 700)]
     with pytest.raises(ValueError, match="currency"):
         read(saved(f"francs.{suffix}"), "EUR")
+
+
+@pytest.mark.parametrize("number_format", ["e", "r", "bb", "aaa", "[$-411]ggge", '"yes";"yes";"no"'])
+def test_only_a_format_that_is_known_to_show_a_number_yields_an_amount(number_format):
+    with pytest.raises(ValueError, match="not an amount"):
+        read(formatted(number_format))
+
+
+@each_format
+def test_a_converted_date_or_truth_value_is_no_amount_whatever_its_format(suffix):
+    table = Table(saved(f"formats.{suffix}"), LAYOUT, Choices())
+    amounts = {"number": [], "other": []}
+    for row in table:
+        kind, cell = row.cells
+        try:
+            amounts[kind].append(table.amounts.read(row.line, cell, "EUR"))
+        except ValueError:
+            amounts[kind].append(None)
+    assert amounts == {"number": [125_050] * 8 + [1200, 30], "other": [None] * 5}
+
+
+@pytest.mark.parametrize("error", ["#N/A", "#NV", "#REF!", "#WERT!", "#NAME?", "#DIV/0!", "Err:502"])
+def test_the_error_of_a_formula_is_refused_in_a_csv_file_too(error):
+    with pytest.raises(ValueError, match="formula"):
+        read(f"account,amount,id\na,1.00,{error}\n")
+    assert read("account,amount,reason,id\na,1.00,#party!,#12\n") == [(2, "a", 100)]
 
 
 def uncalculated_xls(result):
