@@ -46,6 +46,8 @@ PASSING_REASONS = Reason.BANK_UNAVAILABLE, Reason.ABORTED_BY_BANK
 """The reasons for a decline that say nothing about the account, so that a repeat may succeed."""
 _PAYOUT_ROW_ID = "payout/{}/{}"
 """Contains the window and the account. Payment IDs are derived from it, so it must never change."""
+ZERO_DECIMALS = "", ".0", ".00", ",0", ",00"
+"""What programs append to a whole number."""
 _DERIVED_ID_VERSION = 8
 """See `interbank.payment_files.file_payment_id`."""
 _EXAMPLES_MAX = 5
@@ -452,12 +454,13 @@ def normalize_row_id(text: str) -> str:
     return (row_id.lstrip("0") or "0") if row_id.isdigit() else row_id
 
 
-def respell_row_id(row_id: str) -> str:
-    """Return the other spelling of a normalized row ID that is a whole number, or else an empty string.
+def respell_row_id(row_id: str) -> list[str]:
+    """Return the other usual spellings of a normalized row ID that is a whole number.
 
-    Programs export the number 42 as ``42.0``, which a spreadsheet turns into ``42`` again. Both are the same row,
-    but they have different payment IDs, so the records must be searched for both.
+    Programs export the number 42 as ``42.0`` or ``42,00``, which a spreadsheet turns into ``42`` again. All are
+    the same row, but they have different payment IDs, so the records must be searched for each.
     """
-    if number := re.fullmatch(r"([0-9]+)[.,]0+", row_id):
-        return normalize_row_id(number[1])
-    return f"{row_id}.0" if row_id.isdigit() else ""
+    if not (number := re.fullmatch(r"([0-9]+)([.,]0+)?", row_id)):
+        return []
+    spellings = (normalize_row_id(number[1]) + decimals for decimals in ZERO_DECIMALS)
+    return [spelling for spelling in spellings if spelling != row_id]

@@ -4,6 +4,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from functools import partial
+from itertools import chain
 
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE
 from nodes.core.closed_loop.batches import Batch, Funds, account_of, find_lost_row_id, respell_row_id, shorten
@@ -30,11 +31,12 @@ async def match_batch(engine: PaymentEngine, batch: Batch) -> dict[str, Series]:
         row_ids = (progress.row.row_id for account in page for progress in batch.by_account[account])
         by_row_id = {row_id: Series.of_row_id(row_id) for row_id in row_ids if row_id}
         spellings = {row_id: respell_row_id(row_id) for row_id in by_row_id}
-        respelled = {it: Series.of_row_id(it) for it in spellings.values() if it and it not in batch.row_ids}
+        others = chain.from_iterable(spellings.values())
+        respelled = {it: Series.of_row_id(it) for it in others if it not in batch.row_ids}
         await read_series(engine, [*page.values(), *by_row_id.values(), *respelled.values()])
         outcomes = {}
         for row_id, series in by_row_id.items():
-            if outcome := _find_outcome(series, respelled.get(spellings[row_id])):
+            if outcome := _find_outcome(series, [respelled[it] for it in spellings[row_id] if it in respelled]):
                 outcomes[row_id] = outcome
         for account, series in page.items():
             batch.match(account, series.attempts(), outcomes)
@@ -42,12 +44,12 @@ async def match_batch(engine: PaymentEngine, batch: Batch) -> dict[str, Series]:
     return by_account
 
 
-def _find_outcome(own: Series, respelled: Series | None) -> Decision | None:
-    """Return a row ID's outcome, unless only its other spelling is committed."""
-    outcome, other = own.outcome(), respelled.outcome() if respelled else None
-    if other and other.is_committed and not (outcome and outcome.is_committed):
-        return other
-    return outcome
+def _find_outcome(own: Series, respelled: Sequence[Series]) -> Decision | None:
+    """Return a row ID's outcome, unless only another spelling of it is committed."""
+    for series in own, *respelled:
+        if (outcome := series.outcome()) and outcome.is_committed:
+            return outcome
+    return own.outcome()
 
 
 def refuse_contradictions(batch: Batch) -> None:

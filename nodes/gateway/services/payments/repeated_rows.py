@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from interbank.payment_files import file_payment_id, hash_payment
 from interbank.v1 import file_pb2 as pb
 from nodes.common.clock import clock
+from nodes.core.closed_loop.batches import ZERO_DECIMALS
 from nodes.core.models import Decision, IdempotencyKey, Kind
 from nodes.core.validation import parse_payment_id
 from nodes.gateway.batch import ReadState
@@ -26,6 +27,7 @@ from nodes.storage.search.reader import Found, search
 HEAD_START_S = 10
 """How long a file has for its first payments, before another file with some of its rows is checked."""
 _WHOLE_NUMBER = re.compile(r"([0-9]+)([.,]0+)?")
+_PADDED_DIGITS_MAX = 15
 _STEP_ROWS = 500
 _POSITION_BYTES = 4
 """The length of the position with which a `file_payment_id` ends."""
@@ -111,7 +113,7 @@ async def find_repeats(
             if payment.payer != user or payment.payment_id.startswith(own_prefix):
                 continue
             payee = f"{payment.payee}@{payment.payee_bank}"
-            for spelling in {payment.end_to_end_id, _as_spreadsheet_saves(payment.end_to_end_id)}:
+            for spelling in _spellings(payment.end_to_end_id):
                 if (digest := hash_payment(payee, payment.amount_minor, spelling)) in hashes:
                     paid.setdefault(digest, decision)
         resume_at = rest.start if rest else 0
@@ -131,15 +133,18 @@ def row_key(user: str, name: str, position: int) -> IdempotencyKey:
     return parse_payment_id(file_payment_id(user, name, position)), user
 
 
-def _as_spreadsheet_saves(end_to_end_id: str) -> str:
-    """Return an ID as it is after a spreadsheet has opened its CSV file, which turns 007 and 7.0 into 7."""
-    number = _WHOLE_NUMBER.fullmatch(end_to_end_id)
-    return str(int(number[1])) if number else end_to_end_id
+def _spellings(end_to_end_id: str) -> set[str]:
+    """Return an ID as a spreadsheet may save it, in which 7, 007 and 7.0 are one number. Rows arrive as hashes."""
+    if not (number := _WHOLE_NUMBER.fullmatch(end_to_end_id)):
+        return {end_to_end_id}
+    digits = str(int(number[1]))
+    padded = (digits.zfill(width) for width in range(len(digits), _PADDED_DIGITS_MAX + 1))
+    return {end_to_end_id, *padded, *(digits + decimals for decimals in ZERO_DECIMALS)}
 
 
 def _recent_payments(user: str, request: pb.RegisterFileRequest, since_us: int) -> terms.Query:
     # The index would not find the other spellings of a number.
-    ids = () if any(text.isdigit() for text in request.end_to_end_ids) else request.end_to_end_ids
+    ids = () if any(map(_WHOLE_NUMBER.fullmatch, request.end_to_end_ids)) else request.end_to_end_ids
     by_ids = tuple(chain.from_iterable(terms.by_end_to_end_id(text, user) for text in ids))
     query = terms.user_query(
         user, by_ids or terms.by_payers([user]), lambda it: it.is_committed and it.kind is Kind.PAYMENT

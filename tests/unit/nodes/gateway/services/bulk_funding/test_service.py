@@ -90,7 +90,10 @@ async def test_an_invalid_batch_is_neither_proposed_nor_run(desk, hdfc, request_
     assert hdfc.gains() == [0, 0]
 
 
-@pytest.mark.parametrize(("first", "second"), [("104821.0", "104821"), ("104821", "104821.0"), ("007", "7")])
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [("104821.0", "104821"), ("104821", "104821.0"), ("007", "7"), ("42.00", "42"), ("42,00", "42.0")],
+)
 async def test_a_row_id_that_a_spreadsheet_has_read_as_a_number_is_not_paid_again(desk, hdfc, first, second):
     await desk.call(OPERATOR, "RunBatch", run({"row_id": first}))
     await desk.call(OPERATOR, "RunBatch", run({"row_id": second}, {"row_id": "9", "amount_minor": 20}, key="june"))

@@ -81,10 +81,10 @@ async def test_a_corrected_file_is_refused_with_the_rows_that_were_paid(services
 
 
 @pytest.mark.usefixtures("any_size")
-@pytest.mark.parametrize("written", ["007", "7.0"])
-async def test_a_row_is_not_paid_again_after_a_spreadsheet_has_read_its_id_as_a_number(services, written):
-    await submit(services, "a", [f"bob@HDFC,10.00,{written}"])
-    assert await submit(services, "b", ["bob@HDFC,10,7", "bob@HDFC,1,Z"]) == {"refused": [2]}
+@pytest.mark.parametrize(("first", "second"), [("007", "7"), ("7.0", "7"), ("7", "007"), ("07", "7.00")])
+async def test_a_row_is_not_paid_again_after_a_spreadsheet_has_read_its_id_as_a_number(services, first, second):
+    await submit(services, "a", [f"bob@HDFC,10.00,{first}"])
+    assert await submit(services, "b", [f"bob@HDFC,10.00,{second}", "bob@HDFC,1,Z"]) == {"refused": [2]}
 
 
 @pytest.mark.parametrize(
