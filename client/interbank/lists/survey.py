@@ -87,7 +87,7 @@ def classify_format(format_id: int, codes: Mapping[int, str]) -> str:
     """Return the entry in `Survey.formats` for one of Excel's formats. ``codes`` are those that a file defines."""
     if (code := codes.get(format_id)) is None:
         return _BUILT_IN_FORMATS.get(format_id, UNKNOWN)
-    if code.lower() in ("general", "@", "#", "0"):
+    if code.lower() in ("", "general", "@", "#", "0"):
         return ""
     if re.fullmatch("0{2,40}", code):
         return code

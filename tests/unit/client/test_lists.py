@@ -136,6 +136,10 @@ def test_the_error_of_a_formula_is_refused_in_a_csv_file_too(error):
     assert read("account,amount,reason,id\na,1.00,#party!,#12\n") == [(2, "a", 100)]
 
 
+def test_an_empty_format_shows_a_plain_number():
+    assert read(edited(formatted("0.000"), "xl/styles.xml", b'"0.000"', b'""')) == [(2, "a", 1250)]
+
+
 def uncalculated_xls(result):
     """Return a file as a program writes it: with a placeholder in a formula, and no record of a calculation."""
     content = saved("error.xls").replace(b"\xc1\x01\x08\x00\xc1\x01", b"\xff\x7f\x08\x00\xc1\x01")
