@@ -167,6 +167,9 @@ class Records:
         first_day = [entry for entry in file.entries if entry.key.day == self.first_day]
         unknown, new = count_keys(first_day) - self.counted, self.find_new(file)
         since_start = self.count_since_start(first_day) - self.counted
+        leads_to_start = total(unknown) and file.opening_minor + total(unknown) == self.opening_minor
+        if leads_to_start and file.start.position > self.first_position:
+            return new - unknown  # The entries between the start and the file cancel these, so they look earlier.
         if total(unknown) == total(since_start):
             return new | unknown
         return new if total(since_start) else new - since_start
