@@ -153,7 +153,7 @@ class Site:
         paid = self.cluster.alice.pay("alice@ICICI", "shop@HDFC", str(self.amount), "INR").transaction_id
         page = self.open("dave", f"/recalls/{accept_recall(self.cluster, paid, str(self.amount))}")
         page.get_by_label("Reason", exact=True).fill("Test")
-        return Form(button(page, "Confirm"), "has returned", self.amount)
+        return Form(button(page, "Confirm"), "Returned", self.amount)
 
     def hand_in(self):
         self.cluster.desk.pay("desk@HDFC", "alice@HDFC", str(self.amount), "INR")

@@ -2647,10 +2647,11 @@ def test_an_accepted_recall_waits_for_two_operators_and_shows_a_banks_text_as_te
     assert not visit("eve").get(f"/recalls/{recall_id}").select("main form")
     page = dave.get(f"/recalls/{recall_id}")
     assert HOSTILE in page.texts("#recall dd")
-    waiting = page.form("/confirm", reason="by phone").submit()
+    form = page.form("/confirm", reason="by phone")
+    waiting = form.submit()
     assert balance(cluster, f"{name}@HDFC") == before
     second_operator.get(waiting.attribute("a", "href")).form("/accept").submit()
-    assert waiting.form("/confirm").submit().follow().texts("main .badge") == ["returned"]
+    assert form.submit().follow().texts("main .badge") == ["returned"]
     assert balance(cluster, f"{name}@HDFC") == before - 3000
     assert not dave.get("/recalls?waiting=true").select(f"[href='/recalls/{recall_id}']")
 
