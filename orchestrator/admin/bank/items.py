@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
-from interbank.csv_writer import Amount, CsvWriter, Dialect, Row
+from interbank.csv_writer import Amount, Cell, CsvWriter, Dialect, Row
 from interbank.deadlines import deadlines
 from interbank.money import format_amount
 from interbank.v1.member_bank_pb2 import BankPayment, ListBankPaymentsRequest
@@ -100,7 +100,8 @@ def encode_csv(items: Iterable[Item], dialect: Dialect) -> Iterator[str]:
 
 
 def _to_csv_row(item: Item) -> Row:
-    cells = item._asdict() | {
+    cells: dict[str, Cell] = item._asdict()
+    cells |= {
         "amount_minor": Amount(item.amount_minor, item.currency),
         "net_minor": Amount(item.net_minor, item.currency),
         # Without the prefix, a spreadsheet could read 001-002 as a date.

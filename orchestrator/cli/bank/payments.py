@@ -1,7 +1,6 @@
 """`cluster bank report` and `cluster bank payments`."""
 
 import json
-import shutil
 import sys
 import tempfile
 from collections.abc import Iterable
@@ -25,6 +24,7 @@ if TYPE_CHECKING:
     from orchestrator.admin.bank.items import Item
 
 _NUMBER = click.IntRange(1, sys.maxsize)
+_CHUNK_CHARACTERS = 65_536
 _LATEST = 50
 """The length of a table of payments that no filter limits."""
 _output_option = click.option(
@@ -179,10 +179,10 @@ def bank_payments(
         from_us, before_us = _resolve_period(since, until)
         request = ListBankPaymentsRequest(
             page_size=min(limit or 0, 2**32 - 1),
-            window=window,
+            window=window or 0,
             account=account,
             short_reference=reference,
-            transaction_id=transaction_id,
+            transaction_id=transaction_id or "",
             decided_from_us=from_us,
             decided_before_us=before_us,
             include_all=include_all,
@@ -227,8 +227,6 @@ def _print(items: Iterable["Item"], document: dict[str, object], output: str, di
     with tempfile.TemporaryFile("w+", encoding="utf-8", newline="") as spool:
         spool.writelines(pieces)
         spool.seek(0)
-        # A CSV file is in UTF-8, whatever the terminal's encoding is.
-        if output == "csv":
-            shutil.copyfileobj(spool.buffer, sys.stdout.buffer)
-        else:
-            shutil.copyfileobj(spool, sys.stdout)
+        while text := spool.read(_CHUNK_CHARACTERS):
+            # A CSV file is in UTF-8, whatever the terminal's encoding is.
+            click.echo(text.encode() if output == "csv" else text, nl=False)

@@ -66,7 +66,7 @@ def _add_warnings(status: pb.GetBankStatusResponse, coordinator: Coordinator) ->
         warn(
             WarningCode.CAP_NEARLY_REACHED,
             f"{bank} has {money(left_minor)} left of its cap, and payments to other banks that exceed this amount"
-            " are declined: pay the bank's debts, or ask the operator to close the window or to raise the cap",
+            " are declined: pay the bank's debts once their window has closed, or ask for a higher cap",
         )
     for debt in status.debts:
         warn(
