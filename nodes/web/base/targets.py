@@ -33,6 +33,7 @@ PAGES = (
     "/audit-log",
     "/chaos",
     "/drawers",
+    "/drawers/rescued",
     "/drawers/{}",
     "/in-doubt",
     "/in-doubt/{}/{}",
