@@ -20,7 +20,7 @@ async def test_held_calls_fail_as_soon_as_the_follower_is_known_to_be_cut_off():
     router = Router(hold_s=3600, server=None, own_files={})
     with router.use(Route()):
         pass
-    held = asyncio.create_task(router.intercept(SimpleNamespace(method="/interbank.v1.PaymentService/Pay"), None))
+    held = asyncio.create_task(router.intercept(SimpleNamespace(method=path_of("Pay"), is_in_parts=False), None))
     await asyncio.sleep(0)
     assert router.expects_leader
     assert not held.done()
@@ -39,12 +39,13 @@ def path_of(method):
     return f"/{payment_pb2.DESCRIPTOR.package}.PaymentService/{method}"
 
 
-async def outcome(router, method="Pay", peer=CLIENT, proxy=None):
+async def outcome(router, method="Pay", peer=CLIENT, proxy=None, is_in_parts=False):
     call = Mock(
         method=path_of(method),
         request=payment_pb2.PayRequest(),
         peer=Mock(identity=peer),
         proxy=proxy and Mock(identity=proxy),
+        is_in_parts=is_in_parts,
     )
     try:
         return await router.intercept(call, None)
@@ -70,6 +71,11 @@ async def test_a_call_that_may_have_run_is_repeated_only_if_safe_and_never_repor
 ):
     with (router := follower()).use(Route(AsyncMock(side_effect=attempts))):
         assert await outcome(router, method) == expected
+
+
+async def test_a_request_in_parts_is_not_repeated_because_its_parts_have_been_read():
+    with (router := follower()).use(Route(AsyncMock(side_effect=[RouteLost, "paid"]))):
+        assert await outcome(router, is_in_parts=True) == "unknown"
 
 
 async def test_without_a_leader_a_call_in_flight_is_unknown_and_a_new_call_was_not_started():

@@ -81,7 +81,7 @@ def test_every_error_reason_of_the_gateway_is_documented_and_has_its_own_message
 
 
 async def test_a_toast_follows_the_language_of_the_browser():
-    console = SimpleNamespace(config=None, waiting_proposals=None, has_doubts=False)
+    console = SimpleNamespace(config=None, waiting_proposals=None, has_doubts=False, is_switch_only=False)
     transport = httpx.ASGITransport(create_app(console, asyncio.Event(), [CUSTOMER_SCREENS]))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as browser:
         response = await browser.get("/nowhere", headers={"Accept-Language": "de", "HX-Request": "true"})

@@ -16,7 +16,7 @@ from tests.support.timing import run_ready_tasks
 
 async def test_visitors_at_one_address_wait_within_the_gateways_limit_until_the_queue_is_full(monkeypatch):
     monkeypatch.setattr(fair_queue, "WAITING_MAX", 300 - DEPTH_MIN)
-    console, request = Mock(), Mock(client=Mock(host="192.0.2.1"))
+    console, request = Mock(), Mock(client=Mock(host="192.0.2.1"), headers={})
     may_respond = asyncio.Event()
     method = console.gateway.call = Mock(side_effect=lambda *_, **__: may_respond.wait())
     calls = (sessions.call_as_visitor(request, console, Mock()) for _ in range(301))

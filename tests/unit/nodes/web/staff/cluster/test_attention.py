@@ -22,5 +22,8 @@ async def test_open_debts_lead_to_their_window_or_to_the_list_of_all(windows, pa
             )
         return GetMessageClass(find_method(type(request)).output_type)()
 
+    async def pages(*arguments):
+        yield await call(*arguments)
+
     console = SimpleNamespace(config=SimpleNamespace(banks=("HDFC", "SBI")), monitor=SimpleNamespace(nodes=[]))
-    assert [task.path for task in await find_tasks(console, SimpleNamespace(call=call))] == paths
+    assert [task.path for task in await find_tasks(console, SimpleNamespace(call=call, pages=pages))] == paths
