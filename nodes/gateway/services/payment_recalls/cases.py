@@ -9,7 +9,7 @@ from interbank.names import TRANSACTION_ID_RULE, format_transaction_id, parse_tr
 from interbank.payment_files import file_payment_id
 from interbank.v1 import payment_recall_pb2 as pb
 from nodes.common.clock import clock
-from nodes.core.models import Decision, IdempotencyKey, Kind
+from nodes.core.models import Decision, IdempotencyKey, Kind, Reason
 from nodes.core.payment_recalls import ANSWER_US, WAITING, PaymentRecall, RecallState, conclude, is_recall_id
 from nodes.core.process_names import GATEWAY
 from nodes.gateway.batch import GatewayState, ReadState
@@ -28,6 +28,19 @@ ALL_BANKS = ""
 
 _PAGE_SIZE = 200
 _PAGE_TOKEN = re.compile(r"([0-9]{1,18})\.(rcl_[0-9a-f]+)")
+_REASONS_FOR_PAYEES_BANK = frozenset(
+    {
+        Reason.INSUFFICIENT_FUNDS,
+        Reason.PAYER_ACCOUNT_NOT_FOUND,
+        Reason.ACCOUNT_FROZEN,
+        Reason.ACCOUNT_CLOSED,
+        Reason.DECLINED_BY_BANK,
+        Reason.BANK_LIMIT_EXCEEDED,
+        Reason.BANK_UNAVAILABLE,
+        Reason.EXCEEDS_REFUNDABLE,
+    }
+)
+"""Any other reason for declining a reversal may tell of the other bank's account, or of its ceiling."""
 
 
 class Case(NamedTuple):
@@ -161,5 +174,8 @@ def recall_to_proto(case: Case, bank: str) -> pb.PaymentRecall:
     if reversal and reversal.is_committed:
         message.reversal_transaction_id = format_transaction_id(*reversal.transaction.key)
     elif reversal and recall.state in WAITING and bank != recall.payer_bank:  # It tells of the payee's account.
-        message.decline = explain_decline(reversal.reason, message.payee_account, message.payer_account)
+        if bank == ALL_BANKS or reversal.reason in _REASONS_FOR_PAYEES_BANK:
+            message.decline = explain_decline(reversal.reason, message.payee_account, message.payer_account)
+        else:
+            message.decline = "one of the two banks did not agree to it, for a reason that the operator can see"
     return message

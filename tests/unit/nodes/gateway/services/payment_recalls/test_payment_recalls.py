@@ -203,6 +203,17 @@ async def test_a_declined_reversal_reopens_the_recall_and_tells_only_the_payees_
     assert ((await own.accept(recall, 10)).state, own.kept()) == (State.RETURNED, -1000)
 
 
+async def test_only_the_operator_learns_why_the_payers_bank_declined_a_reversal(own):
+    recall, accounts = await own.recall(), ("alice", "ICICI", THE_BANK, "ICICI")
+    await own.submit(Transaction(uuid4().bytes, *accounts, 0, "INR", "why", Kind.FREEZE, None, BY_OPERATOR))
+    declined = await own.accept(recall)
+    assert await own.listed("HDFC") == [declined]
+    assert (bool(declined.decline), "frozen" in declined.decline) == (True, False)
+    service = PaymentRecallService(own.gateway.engine, own.gateway.audit, own.gateway.submitter)
+    [seen] = (await service.ListPaymentRecalls(payment_recall_pb2.ListPaymentRecallsRequest(), None)).recalls
+    assert "frozen" in seen.decline
+
+
 async def test_an_operator_can_confirm_again_after_a_decline(scheme):
     accepted = await scheme.accept(await scheme.recall())
     await scheme.pay("bob@HDFC", "bob@SBI", 1090)
