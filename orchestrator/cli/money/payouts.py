@@ -216,7 +216,7 @@ def _save(
     payouts.save_spreadsheet(spreadsheet, run, rows, zone, dialect)
     advice = payouts.advise(file, spreadsheet, is_repeat=bool(response.earlier_downloads))
     if file:
-        advice += f"\n{advise_upload(run, time.time_ns() // 1000, zone)}"
+        advice = f"{advise_upload(run, time.time_ns() // 1000, zone)}\n{advice}"
     print_result(
         output,
         f"run {run.id}: {payouts.totals(run)}\n{advice}",
