@@ -3,7 +3,8 @@
 The next closing time is computed from the start of the open window, which is stored in the database. A restart or
 a failover therefore never closes a window twice, and any number of missed closing times result in a single
 closing. If a window appears to have started in the future, because the clock has since been corrected, it is
-treated as having started when the gateway noticed this.
+treated as having started when the gateway noticed this. A month that has been closed is not closed again after a
+move to a time zone further west, in which it ends later.
 """
 
 import asyncio
@@ -14,6 +15,7 @@ from functools import partial
 from typing import Literal
 
 from nodes.common.clock import clock
+from nodes.core.closed_loop.reconciliation import find_last_day
 from nodes.core.models import BY_GATEWAY
 from nodes.core.process_names import GATEWAY
 from nodes.gateway.batch import CLOCK_SKEW_MAX_US, GatewayState, close_window
@@ -58,6 +60,11 @@ class Schedule:
     def __bool__(self) -> bool:
         return self._is_monthly or bool(self._times_s)
 
+    @property
+    def has_only_months(self) -> bool:
+        """Whether windows close at the end of each month, and at no other time."""
+        return self._is_monthly and not self._times_s
+
     def next_close_us(self, after_us: int, time_zone: tzinfo) -> int:
         """Return the first closing time after ``after_us``. Raises ValueError if the schedule is empty."""
         daily = [_next_time_of_day_us(after_us, self._times_s, time_zone)] if self._times_s else []
@@ -84,6 +91,22 @@ def _next_time_of_day_us(after_us: int, times_s: Sequence[int], time_zone: tzinf
     return int((midnight + timedelta(days, times_s[index])).replace(fold=after.fold).timestamp()) * 1_000_000
 
 
+async def _is_month_closed(state: GatewayState, at_us: int) -> bool:
+    """Return whether the schedule has already closed the local month of ``at_us``, in a zone further east."""
+    last = next(reversed(state.windows.closed.values()), None)
+    if last is None or last.closed_by != BY_GATEWAY:
+        return False
+    opened_at_us = last.opened_at_us
+    if not opened_at_us:
+        first = await state.store.read_decisions(0, 1)
+        opened_at_us = first[0].decided_at_us if first else last.closed_at_us
+    opened, closed, day = (
+        datetime.fromtimestamp(each // 1_000_000, state.coordinator.time_zone).date()
+        for each in (opened_at_us, last.closed_at_us, at_us)
+    )
+    return find_last_day(opened, closed, is_scheduled=True) == day and (day + timedelta(days=1)).day == 1
+
+
 async def close_windows(engine: PaymentEngine, audit: PaymentAuditLog, schedule: Schedule) -> None:
     """Close the open window whenever a closing time has passed since it was opened, until cancelled."""
     await clock.wait_until_known()
@@ -106,6 +129,8 @@ async def close_windows(engine: PaymentEngine, audit: PaymentAuditLog, schedule:
         now_us = clock.now_us()
         if began_at_us > now_us + CLOCK_SKEW_MAX_US:
             began_at_us = corrected_at_us[window.number] = now_us
+        if schedule.has_only_months and await _is_month_closed(state, began_at_us):
+            began_at_us = _next_month_us(began_at_us, state.coordinator.time_zone)
         if (wait_us := schedule.next_close_us(began_at_us, state.coordinator.time_zone) - now_us) <= 0:
             await close_window(state, BY_GATEWAY, now_us, partial(audit.record_closing, NodeItself()))
         return wait_us / 1_000_000

@@ -98,6 +98,30 @@ async def test_a_month_closes_once_at_local_midnight_or_at_the_first_start_after
     assert closed_at_us == [*map(to_us, ["2026-04-01", "2026-06-02", "2026-07-01"])]
 
 
+@pytest.mark.parametrize(
+    ("closings", "due"),
+    [
+        (["2027-01-01T00:00+01:00", "2027-02-01T00:00+01:00"], "2027-03-01T00:00-05:00"),  # moved from Berlin
+        (["2027-01-01T00:00+01:00", "2027-02-01T03:10+01:00"], "2027-03-01T00:00-05:00"),
+        (["2026-12-01T00:00-05:00", "2027-01-31T18:00-05:00"], "2027-02-01T00:00-05:00"),  # December, closed late
+        (["2027-01-30T18:00-05:00", "2027-01-31T18:00-05:00"], "2027-02-01T00:00-05:00"),  # It was daily.
+    ],
+)
+async def test_a_month_is_not_closed_again_in_a_zone_further_west(gateway, monkeypatch, closings, due):
+    *closed_us, due_us = (int(datetime.fromisoformat(each).timestamp()) * 10**6 for each in (*closings, due))
+    for at_us in closed_us:
+        await gateway.engine.query(lambda state, at_us=at_us: close_window(state, "@gateway", at_us))
+    gateway.coordinator.time_zone = ZoneInfo("America/New_York")
+    monkeypatch.setattr(
+        "nodes.gateway.services.settlement.schedule.asyncio", Mock(sleep=AsyncMock(side_effect=TimeoutError))
+    )
+    for now_us in due_us - 10**6, due_us:
+        monkeypatch.setattr("nodes.gateway.services.settlement.schedule.clock", Clock(Mock(return_value=now_us)))
+        with pytest.raises(TimeoutError):
+            await close_windows(gateway.engine, gateway.audit, Schedule(close_every="month"))
+    assert [window.closed_at_us for window in await gateway.store.windows()] == [*closed_us, due_us]
+
+
 @pytest.mark.parametrize("ahead_us", [30 * DAY_US, DAY_US, 10**6])
 async def test_the_schedule_continues_after_the_clock_was_corrected(gateway, monkeypatch, ahead_us):
     now_us = DAY_US // 2
