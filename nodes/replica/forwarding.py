@@ -127,7 +127,7 @@ class _LeaderClient:
         async with self._stream_channel() as channel:
             create: Any = channel.stream_unary(call.method, response_deserializer=_decoder(call.method))
             upstream = create(metadata=metadata, timeout=call.context.time_remaining())
-            return cast(Message, await bulk.send_parts(upstream, call.requests, admit))
+            return cast(Message, await bulk.send_parts(upstream, bulk.receive_parts(call.requests), admit))
 
     async def _forward_stream(self, call: Call, metadata: list[tuple[str, str]]) -> None:
         options = {"metadata": metadata, "timeout": call.context.time_remaining()}

@@ -7,7 +7,7 @@ metadata `SIZE_KEY` announces their total size. The gateway reads none of them u
 """
 
 import asyncio
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -15,6 +15,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from interbank.connection import REQUEST_ID_KEY
 from nodes.rpc.calls import find_method, method_path
+from nodes.rpc.errors import InvalidArgument
 
 BULK_METHODS = (
     "/interbank.v1.AdminService/ImportUsers",
@@ -32,6 +33,8 @@ A second operator accepts a whole file at once, so the caller cannot split it in
 """
 PART_BYTES_MAX = 1024 * 1024
 """The size of the largest gRPC message that the gateway receives."""
+PART_WAIT_S = 60
+"""How long the gateway waits for the next part."""
 SIZE_KEY = "x-request-bytes"
 
 
@@ -76,6 +79,21 @@ async def send_parts(
         return await started
     finally:
         started.cancel()
+
+
+async def receive_parts(parts: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
+    """Yield the parts of a call. Raises `InvalidArgument` if they stop coming."""
+    while True:
+        try:
+            async with asyncio.timeout(PART_WAIT_S):
+                part = await anext(parts, None)
+        except TimeoutError:
+            raise InvalidArgument(
+                f"no part of the request has arrived for {PART_WAIT_S} seconds: send it again"
+            ) from None
+        if part is None:
+            return
+        yield part
 
 
 def _bind(channel: Any, request: Any) -> Any:

@@ -11,7 +11,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from interbank.connection import REQUEST_ID_KEY
 from interbank.tls import BULK_BYTES_MAX
-from nodes.rpc.bulk import BULK_METHODS, SIZE_KEY
+from nodes.rpc.bulk import BULK_METHODS, SIZE_KEY, receive_parts
 from nodes.rpc.errors import InvalidArgument, ResourceExhausted
 from nodes.rpc.interceptors.base import Call, Interceptor, MethodHandler, Proceed, find_method
 from nodes.rpc.interceptors.limits import ConcurrencyLimit
@@ -48,7 +48,7 @@ class BulkInterceptor(Interceptor):
         super().__init__()
         self._authorize = authorize
         self._reauthenticate = reauthenticate
-        self._in_flight = ConcurrencyLimit("large requests", per_identity=IN_FLIGHT_MAX)
+        self._in_flight = ConcurrencyLimit("large requests", per_identity=1, total=IN_FLIGHT_MAX)
 
     async def intercept_service(
         self, continuation: _Continuation, handler_call_details: grpc.HandlerCallDetails
@@ -64,7 +64,9 @@ class BulkInterceptor(Interceptor):
             return await proceed(call)
         self._authorize(call)
         size = _read_size(call)
-        with self._in_flight.hold("", "this node"):
+        caller = call.authenticated_caller
+        holder = f"the user {caller.principal.user}" if caller.principal else caller.identity.path
+        with self._in_flight.hold(holder, holder):
             await call.context.send_initial_metadata(((REQUEST_ID_KEY, call.request_id),))
             await _join(call, size)
             self._reauthenticate(call)
@@ -83,7 +85,7 @@ def _read_size(call: Call) -> int:
 async def _join(call: Call, size: int) -> None:
     encoded = bytearray()
     async with aclosing(cast(AsyncGenerator[bytes, None], aiter(cast(Any, call.requests)))) as parts:
-        async for part in parts:
+        async for part in receive_parts(parts):
             encoded += part
             if len(encoded) > size:
                 break

@@ -6,6 +6,7 @@ from contextlib import aclosing, asynccontextmanager
 import pytest
 
 from interbank import PermissionDenied, ResourceExhausted
+from interbank.connection import REQUEST_ID_KEY
 from interbank.names import PeerKind
 from interbank.tls import BULK_BYTES_MAX
 from interbank.v1 import access_pb2, admin_pb2, funding_pb2, payout_pb2, replica_pb2_grpc
@@ -116,6 +117,24 @@ async def test_a_request_must_have_its_announced_size_within_the_limit(node, siz
     async with node.channel(PeerKind.OPERATOR, "") as channel:
         started = channel.stream_unary(PREVIEW)(metadata=((bulk.SIZE_KEY, str(size)),), timeout=60)
         assert (await fails(bulk.send_parts(started, parts()))).code() is code
+
+
+async def test_one_user_holds_only_one_slot(node):
+    node.role = access_pb2.ROLE_AUDITOR
+    async with node.channel(PeerKind.CLIENT, "console") as channel:
+        silent = channel.stream_unary(PREVIEW)(metadata=(BEARER, (bulk.SIZE_KEY, "2000000")), timeout=60)
+        assert REQUEST_ID_KEY in await silent.initial_metadata()
+        with pytest.raises(ResourceExhausted):
+            await preview_as(node, "console")
+        with AdminClient(node.address, node.authority.tls(PeerKind.OPERATOR)) as client:
+            assert (await asyncio.to_thread(client.call, LARGE, 60)).transfers
+
+
+async def test_a_call_ends_when_its_parts_do_not_come(node, monkeypatch):
+    monkeypatch.setattr(bulk, "PART_WAIT_S", 0.05)
+    async with node.channel(PeerKind.OPERATOR, "") as channel:
+        silent = channel.stream_unary(PREVIEW)(metadata=((bulk.SIZE_KEY, "2000000"),), timeout=10)
+        assert (await fails(silent)).code() is CODE.INVALID_ARGUMENT
 
 
 def test_only_staff_may_call_a_bulk_method():
