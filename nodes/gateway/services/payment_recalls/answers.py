@@ -64,6 +64,10 @@ class Answers:
                 return case.recall
             if not _may_answer(case):
                 raise _obstacle(case)
+            if (requester := case.recall.payer_bank) in self._engine.coordinator.retired:
+                raise FailedPrecondition(
+                    f"{requester} has left the cluster, so no money can be returned to it: refuse the recall"
+                )
             check_refundable(case, amount_minor or case.refundable_minor)
             return replace(
                 without_answer(case.recall),

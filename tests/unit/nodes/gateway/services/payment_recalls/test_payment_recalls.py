@@ -165,6 +165,17 @@ async def test_with_its_own_ledger_a_bank_returns_the_money_at_once_and_only_onc
     assert own.kept() == 70
 
 
+@pytest.mark.parametrize("has_own_ledger", [False, True])
+async def test_the_recall_of_a_retired_bank_can_be_refused_but_not_accepted(scheme, has_own_ledger):
+    scheme.banks["HDFC"].has_own_ledger = has_own_ledger
+    recall = await scheme.recall()
+    scheme.gateway.engine.coordinator.retired.add("ICICI")
+    with pytest.raises(FailedPrecondition):
+        await scheme.accept(recall)
+    assert [each.state for each in await scheme.listed("HDFC")] == [State.OPEN]
+    assert ((await scheme.refuse(recall)).state, scheme.kept()) == (State.REFUSED, 100)
+
+
 async def test_a_node_that_only_claims_to_have_its_own_ledger_moves_no_money(own):
     accounts = THE_BANK, "HDFC", "alice", "HDFC"
     await own.submit(Transaction(uuid4().bytes, *accounts, 1, "INR", "why", Kind.DEPOSIT, None, BY_OPERATOR))
