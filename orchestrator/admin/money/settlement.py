@@ -7,6 +7,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from interbank.deadlines import deadlines
 from interbank.money import format_amount
+from interbank.sanitize import escape_unprintable
 from interbank.v1 import settlement_pb2 as pb
 from interbank.v1.operator_pb2 import CreateSnapshotRequest
 from nodes.common.local_time import format_with_offset
@@ -113,7 +114,7 @@ def _describe_confirmation(settled: pb.Window | pb.DebtSettlement) -> str:
     if settled.settled_by:
         text += f" by {settled.settled_by}"
     if settled.reference:
-        text += f", reference {settled.reference}"
+        text += f", reference {escape_unprintable(settled.reference)}"
     return text
 
 

@@ -6,6 +6,7 @@ from typing import Any
 import click
 
 from interbank.names import normalize_bank
+from interbank.sanitize import escape_unprintable
 from orchestrator.cli.bank.connection import bank_options, connect
 from orchestrator.cli.options import output_option
 from orchestrator.output.console import print_result
@@ -45,9 +46,10 @@ def bank_confirm(*, window: int, debtor: str, reference: str, output: str, **opt
     if claim.replayed:
         click.echo("This claim was already settled; nothing has changed.", err=True)
     amount = format_money(int(claim.amount_minor), claim.currency)
+    recorded = escape_unprintable(claim.reference) or "unknown"
     print_result(
         output,
-        f"{debtor} paid {claim.creditor} {amount} for window {window}. Reference: {claim.reference or 'unknown'}",
+        f"{debtor} paid {claim.creditor} {amount} for window {window}. Reference: {recorded}",
         window=window,
         debtor=debtor,
         creditor=claim.creditor,

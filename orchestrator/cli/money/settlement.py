@@ -229,7 +229,7 @@ def close(*, number: int | None, actor: str, output: str, folder: ClusterFolder)
     "--reference",
     required=True,
     help="A reference that identifies the transfers with which the banks paid each other outside the cluster. It"
-    " is recorded permanently.",
+    " is recorded permanently, and every bank with an open debt or claim in the window can read it.",
 )
 @by_option
 @output_option
