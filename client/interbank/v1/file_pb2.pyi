@@ -189,7 +189,7 @@ class RegisterFileRequest(google.protobuf.message.Message):
     def end_to_end_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """All end-to-end IDs in `payment_hashes`, if there are at most 100 different ones. Optional. The gateway then
         looks them up in an index, instead of reading each of the user's payments of the last 72 hours. It does not if
-        one of them is a number, which also matches an earlier ID with leading zeros or a final `.0`.
+        many of them are numbers. A number also matches an earlier ID with leading zeros or a final `.0`.
         """
 
     def _unary_response(self) -> RegisterFileResponse: ...

@@ -28,6 +28,9 @@ HEAD_START_S = 10
 """How long a file has for its first payments, before another file with some of its rows is checked."""
 _WHOLE_NUMBER = re.compile(r"([0-9]+)([.,]0+)?")
 _PADDED_DIGITS_MAX = 15
+_ID_LENGTH_MAX = 35
+_LOOKUPS_MAX = 1000
+"""Each spelling costs a lookup in each node of the index that a search visits."""
 _STEP_ROWS = 500
 _POSITION_BYTES = 4
 """The length of the position with which a `file_payment_id` ends."""
@@ -98,6 +101,7 @@ async def find_repeats(
     A row that has its own outcome is no repeat, because sending that row again pays nothing.
     """
     query, hashes = _recent_payments(user, request, since_us), set(request.payment_hashes) - {0}
+    ids = set(request.end_to_end_ids)  # A large file does not state them.
     own_prefix = row_key(user, request.name, 0)[0][:-_POSITION_BYTES]
     paid: dict[int, Decision] = {}
     resume_at, stop_s = request.resume_at, time.monotonic() + SCAN_S
@@ -113,7 +117,8 @@ async def find_repeats(
             if payment.payer != user or payment.payment_id.startswith(own_prefix):
                 continue
             payee = f"{payment.payee}@{payment.payee_bank}"
-            for spelling in _spellings(payment.end_to_end_id):
+            spellings = _spellings(payment.end_to_end_id, _PADDED_DIGITS_MAX)
+            for spelling in spellings & ids if ids else spellings:
                 if (digest := hash_payment(payee, payment.amount_minor, spelling)) in hashes:
                     paid.setdefault(digest, decision)
         resume_at = rest.start if rest else 0
@@ -133,18 +138,19 @@ def row_key(user: str, name: str, position: int) -> IdempotencyKey:
     return parse_payment_id(file_payment_id(user, name, position)), user
 
 
-def _spellings(end_to_end_id: str) -> set[str]:
+def _spellings(end_to_end_id: str, width_max: int) -> set[str]:
     """Return an ID as a spreadsheet may save it, in which 7, 007 and 7.0 are one number. Rows arrive as hashes."""
     if not (number := _WHOLE_NUMBER.fullmatch(end_to_end_id)):
         return {end_to_end_id}
-    digits = str(int(number[1]))
-    padded = (digits.zfill(width) for width in range(len(digits), _PADDED_DIGITS_MAX + 1))
+    digits = number[1].lstrip("0") or "0"
+    padded = (digits.zfill(width) for width in range(len(digits), width_max + 1))
     return {end_to_end_id, *padded, *(digits + decimals for decimals in ZERO_DECIMALS)}
 
 
 def _recent_payments(user: str, request: pb.RegisterFileRequest, since_us: int) -> terms.Query:
-    # The index would not find the other spellings of a number.
-    ids = () if any(map(_WHOLE_NUMBER.fullmatch, request.end_to_end_ids)) else request.end_to_end_ids
+    ids = {spelling for text in request.end_to_end_ids for spelling in _spellings(text, _ID_LENGTH_MAX)}
+    if len(ids) > _LOOKUPS_MAX:
+        ids = set()
     by_ids = tuple(chain.from_iterable(terms.by_end_to_end_id(text, user) for text in ids))
     query = terms.user_query(
         user, by_ids or terms.by_payers([user]), lambda it: it.is_committed and it.kind is Kind.PAYMENT

@@ -3,6 +3,7 @@
 import asyncio
 from functools import cache
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -81,10 +82,32 @@ async def test_a_corrected_file_is_refused_with_the_rows_that_were_paid(services
 
 
 @pytest.mark.usefixtures("any_size")
-@pytest.mark.parametrize(("first", "second"), [("007", "7"), ("7.0", "7"), ("7", "007"), ("07", "7.00")])
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [("007", "7"), ("7.0", "7"), ("7", "007"), ("07", "7.00"), ("7".zfill(35), "7"), ("00", "0")],
+)
 async def test_a_row_is_not_paid_again_after_a_spreadsheet_has_read_its_id_as_a_number(services, first, second):
     await submit(services, "a", [f"bob@HDFC,10.00,{first}"])
     assert await submit(services, "b", [f"bob@HDFC,10.00,{second}", "bob@HDFC,1,Z"]) == {"refused": [2]}
+
+
+@pytest.mark.parametrize(("lookups_max", "read"), [(1000, 1), (1, 21)])
+async def test_the_spellings_of_a_number_are_looked_up_while_they_are_few(
+    services, monkeypatch, lookups_max, read
+):
+    await submit(services, "a", [f"bob@HDFC,1.00,{number:03}" for number in range(20)] + ["bob@HDFC,1,Z"])
+    found = []
+
+    async def search(*arguments, search=repeated_rows.search):
+        step = await search(*arguments)
+        found.extend(step.decisions)
+        return step
+
+    monkeypatch.setattr(repeated_rows, "search", search)
+    monkeypatch.setattr(repeated_rows, "hash_payment", hashing := Mock(wraps=repeated_rows.hash_payment))
+    monkeypatch.setattr(repeated_rows, "_LOOKUPS_MAX", lookups_max)
+    assert await submit(services, "b", ["bob@HDFC,1.00,7"]) == {"refused": [2]}
+    assert (len(found), hashing.call_count) == (read, 1)
 
 
 @pytest.mark.parametrize(
