@@ -323,7 +323,7 @@ class _Reader:
         try:
             self._xml.read()
         except EncodingError as error:
-            self._note(error.line, "FF01", f"the file {error}")
+            self._note(error.line, "FF01", f"the file {error.without_line}")
         self._check_name(key)
 
     def _check_name(self, key: str) -> None:

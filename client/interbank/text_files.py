@@ -26,9 +26,11 @@ _ESCAPING_CODECS = "punycode", "idna", "utf-7", "unicode-escape", "raw-unicode-e
 class EncodingError(UnicodeError):
     """A file cannot be decoded at ``line``, counted from 1. The message is written to follow "the file"."""
 
-    def __init__(self, line: int, problem: str, advice: str = "save it as UTF-8") -> None:
-        super().__init__(f"{problem}; {advice}")
+    def __init__(self, line: int, problem: str, advice: str = "save it as UTF-8", *, place: str = "") -> None:
+        super().__init__(f"{problem}{place}; {advice}")
         self.line = line
+        self.without_line = f"{problem}; {advice}"
+        """The message for a caller that names the line itself."""
 
 
 def decode_file(content: bytes, encoding: str = "") -> str:
@@ -77,4 +79,4 @@ def _check_stated(content: bytes, encoding: str) -> str:
 
 def _undecodable(content: bytes, position: int, codec: str) -> EncodingError:
     line = 1 + max(content.count(ending, 0, position) for ending in (b"\n", b"\r"))
-    return EncodingError(line, f"is not {codec.removesuffix('-sig').upper()} text in line {line}")
+    return EncodingError(line, f"is not {codec.removesuffix('-sig').upper()} text", place=f" in line {line}")

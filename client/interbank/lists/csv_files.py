@@ -52,7 +52,7 @@ class CsvFile:
                     yield "\n" if is_marker else line
         except EncodingError as error:
             advice = "" if self._choices.encoding else f", or {self._choices.encoding_advice}"
-            raise ListError(error.line, f"the file {error}{advice}") from None
+            raise ListError(error.line, f"the file {error.without_line}{advice}") from None
 
 
 def _find_separator(head: list[str], layout: Layout) -> str:

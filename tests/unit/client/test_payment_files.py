@@ -152,7 +152,7 @@ XML_MISTAKES = [
     ("café", "&#x202e;", 19, "FF01", "right-to-left override"),
     ("café", "A & B", 19, "FF01", "not well-formed"),
     ("café", "&secret;", 19, "FF01", "Entity 'secret' not defined"),
-    ("café", "\udce9", 19, "FF01", "is not UTF-8 text"),
+    ("café", "\udce9", 19, "FF01", "is not UTF-8 text; "),
     ('"INR">2', '"EUR">2', 22, "AM03", "in EUR, but the first payment is in INR"),
     ("DE89", "DE88", 23, "AC03", "check digits"),
     ("<NbOfTxs>1", "<NbOfTxs>3", 27, "AM18", "PmtInf's payments is 1"),

@@ -46,7 +46,7 @@ def test_an_unknown_column_is_refused_until_it_is_named(enrol):
 
 def test_another_encoding_must_be_stated(enrol):
     content = b"name,subject\ncarol\xa0,17\n"
-    assert "line 2: the file is not UTF-8 text" in enrol(content)
+    assert "line 2: the file is not UTF-8 text; " in enrol(content)
     assert enrol(content, "--encoding", "windows-1252") == [{"name": "carol", "subject": "17"}]
 
 
