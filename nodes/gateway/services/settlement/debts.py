@@ -162,8 +162,13 @@ class Settler:
             return {}, True
         due = [debt for debt, obstacle in reasons.items() if not obstacle]
         reasons.update(zip(due, await asyncio.gather(*map(self._submit, due)), strict=True))
-        remaining = await self._engine.query(partial(self._finish, number))
-        return {debt: reasons[debt] for debt in remaining}, False
+
+        async def finish(state: GatewayState) -> tuple[list[Debt], bool]:
+            is_finished_by_another_call = bool(state.windows.closed[number].settled_at_us)
+            return await self._finish(number, state), is_finished_by_another_call
+
+        remaining, is_replayed = await self._engine.query(finish)
+        return {debt: reasons[debt] for debt in remaining}, is_replayed
 
     async def _submit(self, debt: Debt) -> str:
         """Submit the settlement of one debt, and return the reason if it failed.
