@@ -111,7 +111,7 @@ def test_the_library_has_the_openapi_document_and_every_proto_file(library):
 @pytest.mark.ci
 def test_the_library_requires_exactly_what_it_imports(library):
     imported = set()
-    for path in (LIBRARY / "interbank").glob("*.py"):
+    for path in (LIBRARY / "interbank").rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Import | ast.ImportFrom):
                 imported.add((getattr(node, "module", None) or node.names[0].name).partition(".")[0])
