@@ -177,7 +177,7 @@ def open_money(cluster, dave):
         found.window.debts.add(debtor="SBI", creditor="HDFC", amount_minor="1", currency="INR")
 
     with cluster.gateway.intercepting("GetWindow", edit=add_debt):
-        yield from forms_at(dave, window)
+        yield from forms_at(dave, window, debt="SBI/HDFC")
 
     def add_file(preview):
         preview.run.pain_version = "09"

@@ -87,6 +87,8 @@ OPERATOR_CHANGES = {
     "CashService/ResizeFloat": [
         {"payment_id": str(uuid4()), "account": "bob@HDFC", "float_minor": 5, "reason": "why"}
     ],
+    "SettlementService/SettleWindow": [{"number": 1, "reference": "RTGS"}],
+    "SettlementService/SettleDebt": [{"number": 1, "debtor": "ICICI", "creditor": "HDFC", "reference": "RTGS"}],
     "PayoutService/SetPayoutDestination": [{"user": "bob", "reason": "why", **PAYEE}],
     "AdminService/AddUser": [
         {"name": "mallory", "role": role, "invite": True, **_WHY} for role in (Role.CUSTOMER, Role.OPERATOR)

@@ -18,7 +18,6 @@ from nodes.gateway.services.proposals.action import DONE, Action, Description, D
 from nodes.gateway.services.settlement.codec import validate_number_and_actor, validate_settlement
 from nodes.gateway.services.settlement.debts import (
     find_closed_window,
-    find_debt,
     find_due_debt,
     find_obstacle,
     name_debt,
@@ -95,7 +94,8 @@ async def _is_debt_settled(request: SettleDebtRequest, scope: Scope) -> bool:
     validate_settlement(request)
 
     async def read(state: GatewayState) -> bool:
-        return not state.windows.is_open(await find_debt(state, request.number, request.debtor, request.creditor))
+        settled = state.windows.settled_debts(await find_window(state, request.number))
+        return any((debt.debtor, debt.creditor) == (request.debtor, request.creditor) for debt in settled)
 
     return await scope.engine.query(read)
 
