@@ -2654,6 +2654,7 @@ def test_an_accepted_recall_waits_for_two_operators_and_shows_a_banks_text_as_te
     assert form.submit().follow().texts("main .badge") == ["returned"]
     assert balance(cluster, f"{name}@HDFC") == before - 3000
     assert not dave.get("/recalls?waiting=true").select(f"[href='/recalls/{recall_id}']")
+    assert "₹30.00" in dave.get("/audit-log?action=accept_recall").texts("tbody summary")[0]
 
 
 def test_racing_refunds_and_reversals_repay_once_and_count_as_no_deposit_or_withdrawal(cluster, trader):
