@@ -60,7 +60,8 @@ async def endless(start, repeated):
     """Provide the URL of a server whose response never ends."""
 
     async def respond(reader, writer):
-        with closing(writer), suppress(OSError):
+        ended.clear()
+        with closing(writer), suppress(OSError, asyncio.IncompleteReadError):
             await reader.readuntil(b"{}")
             writer.write(start)
             while True:
@@ -70,6 +71,7 @@ async def endless(start, repeated):
         ended.set()
 
     ended = asyncio.Event()
+    ended.set()  # On a busy machine, the client can time out before it has connected or sent anything.
     async with await asyncio.start_server(respond, "127.0.0.1") as server:
         yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         await ended.wait()
