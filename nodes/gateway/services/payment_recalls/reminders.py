@@ -34,11 +34,18 @@ def _waits_for(bank: str, recall: pb.PaymentRecall) -> bool:
 
 
 def _remind(recall: pb.PaymentRecall) -> str:
-    if recall.state == pb.PAYMENT_RECALL_STATE_ACCEPTED:
-        return (
-            f"the accepted recall {recall.id} has not returned its money: run `cluster bank recall accept` again"
-        )
     amount = f"{format_amount(recall.refundable_minor, recall.currency)} {recall.currency}"
+    if recall.amount_minor > recall.refundable_minor:
+        return (
+            f"later refunds have left only {amount}, which is less than you accepted: answer the recall"
+            f" {recall.id} again with `cluster bank recall accept` or `refuse`"
+        )
+    if recall.state == pb.PAYMENT_RECALL_STATE_ACCEPTED:
+        accepted = format_amount(recall.amount_minor, recall.currency).replace(",", "")
+        return (
+            "an accepted recall has not returned its money:"
+            f" run `cluster bank recall accept {recall.id} --amount {accepted}`"
+        )
     return (
         f"{recall.payer_account.partition('@')[2]} asks for {amount} back from {recall.payee_account}"
         f" ({name_reason(recall.reason)}): answer the recall {recall.id} with `cluster bank recall accept` or"

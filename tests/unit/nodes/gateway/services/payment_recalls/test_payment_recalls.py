@@ -97,6 +97,10 @@ class Scheme:
         assert status.position.recalls_to_answer == len(status.warnings)
         return [warning.subject for warning in status.warnings]
 
+    async def reminder(self, bank):
+        [warning] = (await call_as_bank(self.gateway, bank, pb.GetBankStatusRequest())).warnings
+        return warning.text
+
     def kept(self):
         """Return what bob has gained at HDFC."""
         return self.banks["HDFC"].gains()[1]
@@ -251,6 +255,26 @@ async def test_an_acceptance_whose_caller_has_gone_returns_the_money_once(own, e
         own.banks["ICICI"].respond()
         assert await own.reminders("HDFC") == []
     assert ((await own.accept(recall, 30)).state, own.kept()) == (State.RETURNED, 70)
+
+
+@pytest.mark.parametrize(("amount_minor", "kept"), [(30, 70), (None, 0)])
+async def test_the_status_names_the_command_that_completes_an_interrupted_acceptance(own, amount_minor, kept):
+    recall, own.banks["ICICI"].is_silent = await own.recall(), True
+    accepting = asyncio.create_task(own.accept(recall, amount_minor))
+    await until(lambda: own.gateway.engine.coordinator.in_flight)
+    accepting.cancel()
+    own.banks["ICICI"].is_silent = False
+    own.banks["ICICI"]._held.clear()
+    await own.fail_over()
+    command = (await own.reminder("HDFC")).split("`")[1]
+    await own.run("HDFC", *command.removeprefix("cluster bank recall ").split())
+    assert (await own.reminders("HDFC"), own.kept()) == ([], kept)
+
+
+async def test_the_status_asks_for_a_new_answer_when_refunds_have_left_less_than_was_accepted(scheme):
+    await scheme.accept(await scheme.recall(paid := await scheme.pay()), 90)
+    await scheme.refund(paid, 40)
+    assert "left only 0.60 INR" in await scheme.reminder("HDFC")
 
 
 async def test_a_recall_that_a_recovery_has_lost_finds_its_rescued_reversal(own):
