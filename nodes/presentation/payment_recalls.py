@@ -14,6 +14,7 @@ _OUTCOMES = {
     RecallState.REFUNDED: "The payment has been refunded in full, without this recall",
 }
 _INTERRUPTED = "{bank} has accepted {amount}, but the reversal has not run: {bank} has to repeat its acceptance"
+_REOPENED = "{bank} had accepted, but has to answer again"
 
 
 def name_reason(reason: int) -> str:
@@ -29,8 +30,12 @@ def name_state(state: int) -> str:
 def describe_answer(recall: PaymentRecall) -> str:
     """Return what has become of a recall, without a full stop. It can end with the text of a bank."""
     state = RecallState(recall.state)
-    is_interrupted = state is RecallState.ACCEPTED and not recall.needs_operator
-    text = (_INTERRUPTED if is_interrupted else _OUTCOMES[state]).format(
+    template = _OUTCOMES[state]
+    if state is RecallState.ACCEPTED and not recall.needs_operator:
+        template = _INTERRUPTED
+    elif state is RecallState.OPEN and recall.decline:
+        template = _REOPENED
+    text = template.format(
         bank=recall.payee_account.partition("@")[2],
         amount=format_money(recall.amount_minor, recall.currency),
         refusal=recall.refusal,

@@ -215,6 +215,8 @@ async def test_a_declined_reversal_reopens_the_recall_and_tells_only_the_payees_
     await own.pay("bob@HDFC", "bob@SBI", 1090)
     assert json.loads(await own.run("HDFC", "accept", recall.id, "-o", "json", exit_code=3))["decline"]
     assert await own.listed() == [recall]
+    assert "HDFC had accepted, but has to answer again" in await own.run("HDFC", "ls")
+    assert "HDFC has not answered yet" in await own.run("ICICI", "ls")
     assert ((await own.accept(recall, 10)).state, own.kept()) == (State.RETURNED, -1000)
 
 
