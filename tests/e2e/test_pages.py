@@ -2645,6 +2645,7 @@ def test_an_accepted_recall_waits_for_two_operators_and_shows_a_banks_text_as_te
         assert staff.get("/recalls?waiting=true").select(f"[href='/recalls/{recall_id}']")
     assert not browser.get(f"/payments/{paid}").select(".recall")
     assert not visit("eve").get(f"/recalls/{recall_id}").select("main form")
+    assert "accepted only ₹30.00" in dave.get("/recalls?waiting=true").texts("tbody td")
     page = dave.get(f"/recalls/{recall_id}")
     assert HOSTILE in page.texts("#recall dd")
     form = page.form("/confirm", reason="by phone")
