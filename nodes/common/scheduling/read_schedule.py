@@ -8,6 +8,11 @@ times are in seconds, on any monotonic clock.
 debt reaches `SLICE_S`, reads pause until it has been paid off. An occasional read therefore never waits, and a
 flood of reads gets exactly that share of the loop's time.
 
+*When payments count as arriving.* They do while a payment awaits its answer, and afterwards for `PER_PAYMENT_S`
+for each payment, but never for longer than `PAYING_S` after the last arrival. That reserve is used up only while
+no payment is waiting, so reads cannot gain time by delaying a payment. A payer who pays again at once therefore
+limits the reads without interruption, and an occasional payer leaves them the time between two payments.
+
 *Whose turn comes next.* Each user's reads wait in a queue called a *lane*, in order of arrival. The lane that has
 used the least time goes next, and a lane does not accumulate credit while it is idle. A light reader therefore
 overtakes any number of heavy readers.
@@ -37,7 +42,9 @@ The remainder is left for accepting calls and sending responses, and lets in the
 period.
 """
 PAYING_S = 0.5
-"""How long after a payment arrives the schedule continues to expect more payments."""
+"""The longest time after a payment's arrival for which the schedule expects more payments."""
+PER_PAYMENT_S = 0.01
+"""The time that each payment reserves after its answer, in which a busy client sends its next payment."""
 SLICE_S = 0.005
 """The debt at which reads pause. A turn that takes at least this long counts as expensive."""
 DEBT_MAX_S = 0.5
@@ -101,6 +108,8 @@ class ReadSchedule(Generic[Item]):
         self._arrivals = count()
         self._virtual_s = 0.0
         self._debt_s = self._now_s = self._paying_until_s = 0.0
+        self._reserve_s = 0.0
+        """How long reads stay limited once the waiting payments have been answered, or 0 if none is waiting."""
         self._is_paused = self._is_overtaking = False
         self._allowance_s = 0.0
         """The time that overtaking turns may still use during the current pause."""
@@ -133,13 +142,21 @@ class ReadSchedule(Generic[Item]):
         share = SHARE_WHILE_PAYING if self.is_paying(now_s) else SHARE_WHILE_IDLE
         return waiting >= depth or waiting * self._lanes[lane].estimate_s / share >= WAIT_MAX_S
 
-    def note_payment(self, now_s: float) -> None:
-        """Record that a payment has arrived."""
+    def note_payments(self, number: int, now_s: float) -> None:
+        """Record that ``number`` payments have arrived."""
         self._advance(now_s)
+        unused_s = self._reserve_s or max(self._paying_until_s - now_s, 0.0)
+        self._reserve_s = min(unused_s + max(number, 1) * PER_PAYMENT_S, PAYING_S)
         self._paying_until_s = now_s + PAYING_S
 
+    def note_all_answered(self, now_s: float) -> None:
+        """Record that no payment is waiting for its answer."""
+        if self._reserve_s:
+            self._advance(now_s)
+            self._paying_until_s, self._reserve_s = min(self._paying_until_s, now_s + self._reserve_s), 0.0
+
     def is_paying(self, now_s: float) -> bool:
-        """Return whether a payment has arrived within the last `PAYING_S`."""
+        """Return whether payments count as arriving, so that reads are limited to `SHARE_WHILE_PAYING`."""
         return now_s < self._paying_until_s
 
     def start(self, now_s: float) -> tuple[Item, Turn] | None:

@@ -11,12 +11,14 @@ from collections.abc import Callable, Coroutine, Generator
 from contextvars import ContextVar
 from typing import Any, NamedTuple, TypeVar
 
-from nodes.common.scheduling.read_schedule import Lane, ReadSchedule, Turn
+from nodes.common.scheduling.read_schedule import PAYING_S, PER_PAYMENT_S, Lane, ReadSchedule, Turn
 
 T = TypeVar("T")
 
 _TIMER_MIN_S = 0.001
 """The event loop rounds a shorter delay down to none."""
+_UNSEEN_PAYMENTS = round(PAYING_S / PER_PAYMENT_S)
+"""The number of payments that are assumed to wait behind a flood of reads. More would change nothing."""
 
 
 class ReadKind(NamedTuple):
@@ -50,9 +52,15 @@ class ReadScheduler:
         self._schedule = ReadSchedule["asyncio.Future[Turn]"]()
         self._timer: asyncio.TimerHandle | None = None
 
-    def note_payment(self) -> None:
-        """Record that a payment has arrived, which briefly limits reads to their share of the event loop."""
-        self._schedule.note_payment(time.monotonic())
+    def note_payments(self, number: int) -> None:
+        """Record that payments have arrived, which briefly limits reads to their share of the event loop."""
+        self._schedule.note_payments(number, time.monotonic())
+
+    def note_all_answered(self) -> None:
+        """Record that no payment is waiting for its answer, so that paused reads may resume sooner."""
+        self._schedule.note_all_answered(time.monotonic())
+        if self._timer is not None:
+            self._start_turns()
 
     def count_waiting(self, lane: Lane) -> int:
         """Return the number of reads in a lane that are waiting for their turn."""
@@ -103,6 +111,7 @@ class ReadScheduler:
             future.set_result(turn)
         if self._timer is not None:
             self._timer.cancel()
+            self._timer = None
         if (delay_s := self._schedule.delay_s(now_s)) is not None:
             self._timer = asyncio.get_running_loop().call_later(max(delay_s, _TIMER_MIN_S), self._start_turns)
 
@@ -131,7 +140,7 @@ class Reader:
         lane = Lane(self.owner, kind.width)
         if kind not in self._admitted and self._scheduler.is_full(lane, kind.depth):
             # gRPC accepts calls one by one, so the payments that are behind this flood have not been seen yet.
-            self._scheduler.note_payment()
+            self._scheduler.note_payments(_UNSEEN_PAYMENTS)
             waiting = self._scheduler.count_waiting(lane)
             raise QueueFull(
                 f"{self.owner} already has {waiting} reads waiting; retry later, and send fewer requests at a time"

@@ -10,6 +10,7 @@ from nodes.common.scheduling.read_schedule import (
     DEBT_MAX_S,
     DEPTH_MIN,
     PAYING_S,
+    PER_PAYMENT_S,
     SHARE_WHILE_IDLE,
     SHARE_WHILE_PAYING,
     Lane,
@@ -40,7 +41,7 @@ class Loop:
     def step(self):
         """Run the turns that may start and return their items, or else let a millisecond pass."""
         if self.is_paying:
-            self.schedule.note_payment(self.now_s)
+            self.schedule.note_payments(1, self.now_s)
         started = list(iter(lambda: self.schedule.start(self.now_s), None))
         for (lane, cost_s, floods, _), turn in started:
             self.now_s += cost_s
@@ -85,6 +86,76 @@ def test_reads_speed_up_soon_after_the_last_payment(cost_s):
     loop.is_paying = False
     loop.run(2 * PAYING_S)
     assert loop.run(1) == pytest.approx(SHARE_WHILE_IDLE, rel=0.1)
+
+
+def pay_beside_a_flood(cost_s, pause_s, *, batch=1, busy_s=0.001, reports_answers=True):
+    """Return the payments per second of a payer who pauses after each answer, and the share of the reads.
+
+    A batch takes two steps of ``busy_s``, between which the banks vote. Each step waits for the running turn.
+    """
+    loop = Loop(is_paying=False)
+    loop.flood(users=4, cost_s=cost_s)
+    loop.run(1)  # The payer has to win the loop back from reads that run at full speed.
+    started_s, paid = loop.now_s, 0
+    loop.used_s.clear()
+
+    def wait(duration_s):
+        until_s = loop.now_s + duration_s
+        while loop.now_s < until_s:
+            loop.step()
+
+    while loop.now_s < started_s + 10:
+        loop.schedule.note_payments(batch, loop.now_s)
+        loop.now_s += busy_s
+        wait(0.004)
+        loop.now_s += busy_s
+        if reports_answers:
+            loop.schedule.note_all_answered(loop.now_s)
+        paid += batch
+        wait(pause_s)
+    return paid / (loop.now_s - started_s), loop.used_s.total() / (loop.now_s - started_s)
+
+
+@pytest.mark.parametrize("cost_s", [LOOKUP_S, PAGE_S, 4 * PAGE_S])
+@pytest.mark.parametrize(
+    "payer",
+    [
+        pytest.param({"pause_s": 0.001}, id="one payment after another"),
+        pytest.param({"pause_s": 0.05, "batch": 500, "busy_s": 0.01}, id="batches with pauses"),
+        pytest.param({"pause_s": 0.001, "batch": 2000, "busy_s": 0.015}, id="a saturated gateway"),
+    ],
+)
+def test_a_busy_payer_and_a_flood_of_reads_do_not_starve_each_other(cost_s, payer):
+    rate, share = pay_beside_a_flood(cost_s, **payer)
+    rate_if_always_limited, _ = pay_beside_a_flood(cost_s, **payer, reports_answers=False)
+    assert rate >= 0.98 * rate_if_always_limited
+    assert share == pytest.approx(SHARE_WHILE_PAYING, rel=0.25)
+
+
+@pytest.mark.parametrize("cost_s", [LOOKUP_S, PAGE_S])
+def test_an_occasional_payer_leaves_most_of_the_time_to_reads_and_waits_for_two_turns_at_most(cost_s):
+    rate, share = pay_beside_a_flood(cost_s, pause_s=0.05)
+    assert share > 3 * SHARE_WHILE_PAYING
+    assert 1 / rate < 0.05 + 0.008 + 2 * max(cost_s, 0.005)
+
+
+@pytest.mark.parametrize(
+    ("number", "answered_at_s", "limited_until_s"),
+    [
+        (1, 0.1, 0.1 + PER_PAYMENT_S),
+        (3, 0.1, 0.1 + 3 * PER_PAYMENT_S),
+        (1_000_000, 0.1, PAYING_S),
+        (1, None, PAYING_S),  # Its bank does not vote.
+    ],
+)
+def test_payments_limit_reads_until_shortly_after_their_answers(number, answered_at_s, limited_until_s):
+    schedule = ReadSchedule()
+    schedule.note_payments(number, 0)
+    if answered_at_s:
+        schedule.note_all_answered(answered_at_s)
+        schedule.note_all_answered(answered_at_s + 0.001)
+    assert schedule.is_paying(limited_until_s - 1e-6)
+    assert not schedule.is_paying(limited_until_s + 1e-6)
 
 
 def test_cheap_reads_that_overtake_neither_enlarge_the_share_nor_starve_expensive_ones():
@@ -155,7 +226,7 @@ def test_a_lane_runs_in_order_and_no_wider_than_its_width():
 )
 def test_time_outside_a_turn_pauses_the_next_turn(paid_at_s, cost_s, delay_s):
     schedule = ReadSchedule()
-    schedule.note_payment(paid_at_s)
+    schedule.note_payments(1, paid_at_s)
     schedule.charge(ALICE, cost_s, 10)
     schedule.add(BOB, "read")
     assert (schedule.start(10), schedule.delay_s(10)) == (None, pytest.approx(delay_s))
@@ -169,7 +240,7 @@ def test_a_lane_is_full_at_its_depth_or_when_a_read_would_wait_too_long(cost_s, 
     loop = Loop(is_paying=is_paying)
     loop.wait_for(loop.send(ALICE, cost_s))
     if is_paying:
-        loop.schedule.note_payment(loop.now_s)
+        loop.schedule.note_payments(1, loop.now_s)
     while not loop.schedule.is_full(ALICE, 64, loop.now_s):
         loop.send(ALICE, cost_s)
     assert (loop.schedule.count_waiting(ALICE), loop.schedule.is_full(BOB, 64, loop.now_s)) == (room, False)
