@@ -2,13 +2,13 @@
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Sequence
 from functools import partial
 from itertools import chain
 
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE
-from nodes.core.closed_loop.batches import Batch, Funds, account_of, find_lost_row_id, respell_row_id, shorten
-from nodes.core.models import Decision, Kind
+from nodes.core.closed_loop.batches import Batch, Funds, Row, account_of, find_lost_row_id, respell_row_id, shorten
+from nodes.core.models import Decision, Kind, Transaction
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
@@ -18,6 +18,7 @@ from nodes.storage.copy import pages
 
 _PAGE = 500
 _BALANCES_PAGE = 1000
+_SEQUENCE_MAX = 2**63 - 1
 
 
 async def match_batch(engine: PaymentEngine, batch: Batch) -> dict[str, Series]:
@@ -63,13 +64,38 @@ async def refuse_lost_row_ids(engine: PaymentEngine, batch: Batch) -> None:
     if batch.row_ids:
         return
     lookalikes = {
-        (account_of(decision.transaction), decision.transaction.amount_minor, decision.transaction.memo)
-        async for decision in scan_committed(engine, batch.kind)
-        if account_of(decision.transaction) in batch.by_account and has_row_id(decision.transaction.payment_id)
+        (account_of(transaction), transaction.amount_minor, transaction.memo)
+        async for transaction in _scan_similar(engine, [it.row for it in batch.rows if it.is_left])
+        if transaction.kind is batch.kind and has_row_id(transaction.payment_id)
     }
     for account, rows in batch.by_account.items():
         if problem := find_lost_row_id((progress.row for progress in rows if progress.is_left), lookalikes):
             raise FailedPrecondition(f"{account} {problem}")
+
+
+async def _scan_similar(engine: PaymentEngine, rows: Sequence[Row]) -> AsyncIterator[Transaction]:
+    """Yield the committed deposits and withdrawals that have the account of a row, and the amount of a row."""
+
+    async def read(bank: str, until: int, state: ReadState) -> tuple[list[Decision], int]:
+        books = state.store.books
+        after = await books.find_funding_step(bank, 0, until)
+        return await books.list_funding_of(bank, after, until, users[bank], amounts_minor), after
+
+    users, amounts_minor = _group_by_bank(row.account for row in rows), {row.amount_minor for row in rows}
+    for bank in users:
+        until = _SEQUENCE_MAX
+        while until:
+            found, until = await engine.read(partial(read, bank, until))
+            for decision in found:
+                yield decision.transaction
+
+
+def _group_by_bank(accounts: Iterable[str]) -> dict[str, list[str]]:
+    users = defaultdict[str, list[str]](list)
+    for account in accounts:
+        user, _, bank = account.partition("@")
+        users[bank].append(user)
+    return users
 
 
 async def preview_batch(engine: PaymentEngine, batch: Batch) -> None:
@@ -111,10 +137,7 @@ async def find_floats(engine: PaymentEngine, accounts: Collection[str]) -> list[
 
 async def _read_banks(engine: PaymentEngine, batch: Batch) -> tuple[dict[str, Funds], dict[str, int]]:
     """Return the funds of the batch's accounts and, for deposits, the room under each bank's ceiling."""
-    users, funds, rooms_minor = defaultdict[str, list[str]](list), dict[str, Funds](), dict[str, int]()
-    for account in batch.by_account:
-        user, _, bank = account.partition("@")
-        users[bank].append(user)
+    users, funds, rooms_minor = _group_by_bank(batch.by_account), dict[str, Funds](), dict[str, int]()
     for bank in sorted(users.keys() & {*engine.banks.connections, *engine.banks.unregistered()}):
         found, room_minor = await read_bank(engine, bank, users[bank])
         funds |= found

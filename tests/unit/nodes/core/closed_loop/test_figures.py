@@ -3,7 +3,7 @@
 import pytest
 
 from nodes.core.closed_loop.figures import Roster
-from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
+from nodes.core.models import Kind
 from nodes.core.roles import Role
 from nodes.core.users.registry import Merchant, User
 
@@ -32,8 +32,7 @@ def classify(payer, payee, kind=Kind.PAYMENT, at_us=100):
                 set_at_us={"merchant": since_us},
             )
         )
-    transaction = Transaction(bytes(16), payer, "UNI", payee, "UNI", 5, "EUR", "", kind)
-    return roster.classify(Decision(1, 1, transaction, Outcome.COMMITTED, Reason.NONE, at_us, at_us))
+    return roster.classify(at_us, int(kind), payer, payee)
 
 
 @pytest.mark.parametrize(

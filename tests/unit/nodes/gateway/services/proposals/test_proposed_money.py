@@ -216,6 +216,17 @@ async def test_the_gateway_refuses_a_list_that_has_lost_its_row_ids_even_while_i
     assert office.hdfc.gains() == [0, 5]
 
 
+async def test_lost_row_ids_are_found_behind_newer_deposits_but_not_for_another_row(desk, office, monkeypatch):
+    monkeypatch.setattr("nodes.storage.books.STEP_ROWS", 1)
+    await desk.call(OPERATOR, "RunBatch", listing((BOB, 5), (ALICE, 3), has_ids=True))
+    await desk.call(OPERATOR, "RunBatch", listing((ALICE, 5), (BOB, 3), (BOB, 7), key="june"))
+    with pytest.raises(FailedPrecondition):
+        await desk.call(OPERATOR, "RunBatch", listing((ALICE, 1), (BOB, 5), key="july"))
+    assert office.hdfc.gains() == [8, 15]
+    await desk.call(OPERATOR, "RunBatch", listing((BOB, 5), kind=Kind.WITHDRAWAL, key="july"))
+    assert office.hdfc.gains() == [8, 10]
+
+
 async def import_of(desk, *entries):
     await desk.gateway.engine.query(give_iban)
     statement = bank_statement_pb2.BankStatement(**statement_of(*entries))
