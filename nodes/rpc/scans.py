@@ -1,4 +1,4 @@
-"""The time limit for searches that cannot use an index: audit log searches, and account searches by status."""
+"""The time limit for searches that cannot use an index, such as those for a name or for a receipt's reference."""
 
 import time
 from collections.abc import Callable

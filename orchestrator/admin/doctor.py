@@ -18,7 +18,7 @@ from interbank import ClientError
 from interbank.names import is_user_name
 from interbank.sanitize import escape_unprintable
 from interbank.tls import CertificateError, check_key_permissions
-from interbank.v1.access_pb2 import ROLE_CUSTOMER, ROLE_OPERATOR
+from interbank.v1.access_pb2 import ROLE_OPERATOR
 from interbank.v1.admin_pb2 import ProviderFinding
 from nodes.audit.unlisted import UnlistedAccount
 from nodes.common.errors import CommandError, ConfigError
@@ -338,7 +338,9 @@ def _check_operators(config: ClusterConfig, *, is_up: bool) -> Iterator[CheckRes
     with suppress(ConfigError):  # `_check_users` reports an invalid file, and an operator's folder may have none.
         users = read_users(config)
         declared = [user.name for user in users if user.role is Role.OPERATOR and not user.is_disabled]
-    operators = [user for user in (list_users(config) if is_up else ()) if user.role == ROLE_OPERATOR]
+    operators = [
+        user for user in (list_users(config, only_staff=True) if is_up else ()) if user.role == ROLE_OPERATOR
+    ]
     able = [user.name for user in operators if not (user.is_disabled or user.needs_password)]
     demo_users = demo_passwords.find_in_force(config) or {}
     if len(able if is_up else declared) < 2:
@@ -400,8 +402,8 @@ def _check_passkeys(config: ClusterConfig) -> Iterator[CheckResult]:
             yield from (_from_message("passkeys", "warn", found.text) for found in check_member_passkeys(config))
             without_passkey = [
                 user.name
-                for user in (list_users(config) if config.require_staff_passkeys else ())
-                if not (user.is_disabled or user.passkeys or user.role == ROLE_CUSTOMER)
+                for user in (list_users(config, only_staff=True) if config.require_staff_passkeys else ())
+                if not (user.is_disabled or user.passkeys)
             ]
     if without_passkey:
         detail = f"these operators and auditors have no passkey yet: {_first_names(without_passkey)}"

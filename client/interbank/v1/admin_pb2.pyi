@@ -2003,6 +2003,9 @@ class ListUsersRequest(google.protobuf.message.Message):
     NAMES_FIELD_NUMBER: builtins.int
     ONLY_OWED_FIELD_NUMBER: builtins.int
     ONLY_REJECTED_FIELD_NUMBER: builtins.int
+    ONLY_STAFF_FIELD_NUMBER: builtins.int
+    ONLY_UNUSABLE_PASSKEYS_FIELD_NUMBER: builtins.int
+    USABLE_HOSTS_FIELD_NUMBER: builtins.int
     prefix: builtins.str
     """If set, only users whose names start with this text are returned."""
     page_size: builtins.int
@@ -2022,11 +2025,21 @@ class ListUsersRequest(google.protobuf.message.Message):
     """If true, only users whose `mail_state` is `MAIL_STATE_REJECTED` are returned. It can be combined only with
     `page_size` and `page_token`. A page that is not the last can be short or empty.
     """
+    only_staff: builtins.bool
+    """If true, only operators and auditors are returned. A page that is not the last can be short or empty."""
+    only_unusable_passkeys: builtins.bool
+    """If true, only users who have passkeys, but none for one of the `usable_hosts`, are returned. A page that is not
+    the last can be short or empty.
+    """
     @property
     def names(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """If set, only the users who have these user names are returned, in one page. The list can contain up to 500
         names, and cannot be combined with another field.
         """
+
+    @property
+    def usable_hosts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The host names for `only_unusable_passkeys`."""
 
     def _unary_response(self) -> ListUsersResponse: ...
     def _paged_response(self) -> ListUsersResponse: ...
@@ -2040,8 +2053,11 @@ class ListUsersRequest(google.protobuf.message.Message):
         names: collections.abc.Iterable[builtins.str] | None = ...,
         only_owed: builtins.bool = ...,
         only_rejected: builtins.bool = ...,
+        only_staff: builtins.bool = ...,
+        only_unusable_passkeys: builtins.bool = ...,
+        usable_hosts: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["names", b"names", "only_owed", b"only_owed", "only_rejected", b"only_rejected", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "search", b"search"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["names", b"names", "only_owed", b"only_owed", "only_rejected", b"only_rejected", "only_staff", b"only_staff", "only_unusable_passkeys", b"only_unusable_passkeys", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "search", b"search", "usable_hosts", b"usable_hosts"]) -> None: ...
 
 Global___ListUsersRequest: typing_extensions.TypeAlias = ListUsersRequest
 

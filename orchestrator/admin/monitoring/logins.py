@@ -40,12 +40,8 @@ def check_providers(config: ClusterConfig) -> Iterator[NodeWarning]:
 
 def check_member_passkeys(config: ClusterConfig) -> Iterator[NodeWarning]:
     """Warn of the users whose passkeys match no host name in cluster.yaml. Raises `interbank.ClientError`."""
-    hosts = config.passkey_hosts
-    if locked_out := [
-        user.name
-        for user in (list_users(config) if config.console else ())
-        if user.passkeys and not user.is_disabled and not any(passkey.host in hosts for passkey in user.passkeys)
-    ]:
+    users = list_users(config, only_unusable_passkeys=True, usable_hosts=config.passkey_hosts)
+    if config.console and (locked_out := [user.name for user in users if not user.is_disabled]):
         text = (
             f"the passkeys of {summarize_names(locked_out)} are for no host name of the console, so these users"
             " cannot log in or pay: restore the previous host name in cluster.yaml, or run"

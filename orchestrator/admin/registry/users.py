@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 from uuid import uuid4
 
 from interbank import OutcomeUnknown, Unavailable, retry
@@ -53,10 +53,10 @@ def _responds(config: ClusterConfig) -> bool:
     return False
 
 
-def list_users(config: ClusterConfig, prefix: str = "") -> Iterator[admin_pb2.User]:
-    """Yield the gateway's users whose names start with ``prefix``. Raises `interbank.ClientError`."""
+def list_users(config: ClusterConfig, prefix: str = "", **filters: Any) -> Iterator[admin_pb2.User]:
+    """Yield the users who match a ``prefix`` and the ``filters`` of `ListUsersRequest`. Raises `ClientError`."""
     with connect_gateway(config) as gateway:
-        for page in gateway.pages(admin_pb2.ListUsersRequest(prefix=prefix)):
+        for page in gateway.pages(admin_pb2.ListUsersRequest(prefix=prefix, **filters)):
             yield from page.users
 
 

@@ -26,7 +26,7 @@ from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.payments.lookup import not_found, parse_id
 from nodes.gateway.services.payments.request_codec import parse_mandate_id
-from nodes.gateway.services.payments.sale_search import choose_sales, limit_scan, restrict_to_sales
+from nodes.gateway.services.payments.sale_search import choose_sales, limit_sales, restrict_to_sales
 from nodes.gateway.services.payments.views import describe_payments, find_merchant_names, find_person_names
 from nodes.rpc.errors import RpcError, invalid_fields
 from nodes.storage.interface import GatewayStore
@@ -83,7 +83,7 @@ async def list_payments(
 
     conditions = where.counterparty, where.end_to_end_id, where.request_id, where.mandate_id
     is_combined = sum(map(bool, conditions)) > 1
-    should_stop = limit_scan(query) if request.sale_search else None
+    should_stop = limit_sales(query) if request.sale_search else None
     token = await read_page(
         engine, request, user, searching(query), choose, add, is_combined=is_combined, should_stop=should_stop
     )

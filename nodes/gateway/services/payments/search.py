@@ -5,12 +5,12 @@ combined with a user or an end-to-end ID needs two. If both terms are common but
 cannot skip many decisions. Such a search therefore returns a cursor after `_STEPS_MAX` steps, even if its page is
 not full.
 
-A receipt's reference is the exception: it is computed for each decision that meets the other conditions, for about
-`SCAN_S` seconds. Indexing it would add two hashes and an entry at every level to each payment.
+A receipt's reference is the exception: it is computed for each decision that meets the other conditions, until
+`limit_scan` ends the page. Indexing it would add two hashes and an entry at every level to each payment.
 """
 
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sized
 from functools import partial
 from itertools import count
 
@@ -25,15 +25,22 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.payments.lookup import find_window, parse_id
 from nodes.gateway.services.payments.views import describe_payments, describe_request_states
 from nodes.rpc.errors import invalid_fields
+from nodes.rpc.scans import start_scan
 from nodes.storage.origins import load_origins
 from nodes.storage.search import terms
 from nodes.storage.search.reader import Found, search
 
 SCAN_S = 0.4
-"""How long a call may scan for something that is not indexed. A person is waiting for the page."""
+"""How long a call may scan for something that is not indexed, once it has something to show to a person."""
 _PAGE_DEFAULT, _PAGE_MAX = 50, 500
 _STEPS_MAX = 5
 _SEQUENCE_MAX = 2**63 - 1
+
+
+def limit_scan() -> Callable[[Sized], bool]:
+    """Return a function that takes the matches so far, and says whether to end the page. An empty one waits."""
+    stop_s, has_time = time.monotonic() + SCAN_S, start_scan()
+    return lambda found: (len(found) > 0 and time.monotonic() >= stop_s) or not has_time()
 
 
 async def search_payments(engine: PaymentEngine, request: pb.SearchPaymentsRequest) -> pb.SearchPaymentsResponse:
@@ -68,7 +75,7 @@ async def find_page(
         request.short_reference = parse_short_reference(request.short_reference)
         if not request.short_reference:
             raise invalid_fields(("short_reference", "must be the six digits on a receipt, such as 664-846"))
-    stop_s = time.monotonic() + SCAN_S
+    should_stop = limit_scan()
     window = await engine.query(lambda state: find_window(state, request.window)) if request.window else None
     query, found = _to_query(request, kinds), list[Decision]()
     until = request.before - 1 if request.before else _SEQUENCE_MAX
@@ -78,7 +85,7 @@ async def find_page(
         limit = min(size - len(found), _PAGE_MAX) + 1
         more, rest = await engine.read(partial(_step, request, query, rest, limit))
         found += [decision for decision in more if decision.transaction.kind in kinds and is_visible(decision)]
-        if request.short_reference and time.monotonic() >= stop_s:
+        if request.short_reference and should_stop(found):
             break
         if len(found) > size or not rest or (step == _STEPS_MAX and len(query.clauses) > 1):
             break

@@ -759,14 +759,17 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         )
         check_field("page_token", not request.page_token or is_user_name(request.page_token), PAGE_TOKEN_RULE)
         check_field("search", len(request.search) <= _SEARCH_MAX, f"must have at most {_SEARCH_MAX} characters")
+        tests = _list_record_filters(request)
         if request.only_rejected:
-            is_alone = not (prefix or request.search or request.only_owed)
+            is_alone = not (prefix or request.search or request.only_owed or tests)
             check_field("only_rejected", is_alone, "cannot be combined with another filter")
             return await self._list_rejected(request.page_token, size)
         # Just before the prefix itself, since the range excludes its start.
         before = f"{prefix[:-1]}{chr(ord(prefix[-1]) - 1)}{_LAST_NAME}" if prefix else ""
         between = max(before, request.page_token), prefix + _LAST_NAME
-        only = await self._query(_find_creditors) if request.only_owed else None
+        if request.only_owed:
+            tests.append(await self._query(_find_creditors))
+        only = (lambda user: all(test(user) for test in tests)) if tests else None
         users, token = await find_users(self._engine, request.search, *between, size, only=only)
         described = await self._query(lambda state: self._describe(state, users))
         listed = [user for user in described if user.owed_minor or not request.only_owed]
@@ -862,6 +865,16 @@ def _parse_erasable(request: pb.ChangeUserRequest, name: str) -> tuple[dict[str,
     names = {name: codec.parse_display_name(request.display_name)} if request.HasField("display_name") else {}
     contacts = {name: codec.parse_contact(request.contact)} if request.HasField("contact") else {}
     return names, contacts, {name: codec.parse_language(request.language)} if request.HasField("language") else {}
+
+
+def _list_record_filters(request: pb.ListUsersRequest) -> list[Callable[[User], bool]]:
+    """Return the tests of a request that need only a user's record."""
+    tests, hosts = list[Callable[[User], bool]](), set(request.usable_hosts)
+    if request.only_staff:
+        tests.append(lambda user: user.role != Role.CUSTOMER)
+    if request.only_unusable_passkeys:
+        tests.append(lambda user: bool(user.passkeys) and hosts.isdisjoint(it.host for it in user.passkeys))
+    return tests
 
 
 async def _find_creditors(state: GatewayState) -> Callable[[User], bool]:

@@ -70,7 +70,8 @@ async def read_view(
 
     views = follow()
     try:
-        async with asyncio.timeout(deadlines.call_s):
+        # After a start, the gateway adds up the whole shift.
+        async with asyncio.timeout(deadlines.call_s if query.sale_only else deadlines.slow_call_s):
             view = await anext(views)
     except TimeoutError:
         raise Unavailable("the service did not respond in time") from None

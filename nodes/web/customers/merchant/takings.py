@@ -9,6 +9,7 @@ from fastapi import APIRouter, Query, Request, Response
 from pydantic import BaseModel
 
 from interbank import InvalidArgument, OutcomeUnknown, ResourceExhausted, Unavailable
+from interbank.deadlines import deadlines
 from interbank.models import Page
 from interbank.v1.feed_pb2 import GetDailySalesRequest
 from interbank.v1.payment_pb2 import ListPaymentsRequest
@@ -38,7 +39,7 @@ async def takings(
     problem: Exception | None = None
     try:
         query = _parse_period(start, end, ZoneInfo(console.config.time_zone))
-        totals = await session.call(console, query)
+        totals = await session.call(console, query, deadlines.slow_call_s)
     except InvalidArgument as error:
         problem, status = error, 400
     except _NO_ANSWER:
@@ -79,7 +80,7 @@ async def find_sale(
         query.filter.decided_from.FromDatetime(midnight)
         query.filter.decided_before.FromDatetime(midnight + timedelta(days=1))
     try:
-        found = await session.call(console, query)
+        found = await session.call(console, query, deadlines.attempt_s)
     except InvalidArgument as error:
         return page(request, "takings_search.html.j2", 400, text=text, day=day, error=error)
     return page(

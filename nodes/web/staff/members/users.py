@@ -57,7 +57,7 @@ async def list_users(
     text = user if bank in console.config.banks else q  # Otherwise it may be part of an email address.
     query = pb.ListUsersRequest(search=text, page_size=_PAGE_SIZE, page_token=after)
     try:
-        listed = await session.call(console, query)
+        listed = await session.call(console, query, deadlines.attempt_s)
     except InvalidArgument as error:
         return page(request, "users.html.j2", 400, q=q, error=error)
     next_query = listed.next_page_token and urlencode({"q": q, "after": listed.next_page_token})

@@ -11,6 +11,7 @@ from pydantic import BaseModel, BeforeValidator, Field
 
 from interbank import InvalidArgument, OutcomeUnknown, Unavailable
 from interbank.csv_writer import Amount, Dialect, Row
+from interbank.deadlines import deadlines
 from interbank.names import (
     fold_bank,
     fold_user,
@@ -201,7 +202,9 @@ async def _search(
     with suppress(ValueError):
         conditions.append({"payment_id": id_from_name(search.q)})
     requests = [operator_pb2.SearchPaymentsRequest(**filters | each) for each in conditions]
-    pages = [await session.call(console, each) for each in requests]
+    pages = [
+        await session.call(console, it, deadlines.attempt_s if it.short_reference else None) for it in requests
+    ]
     next_before, back_to_us = max(((each.next_before, each.searched_back_to_us) for each in pages), default=(0, 0))
     back_to = datetime.fromtimestamp(back_to_us // 1_000_000, UTC) if back_to_us else None
     found = {it.sequence: it for each in pages for it in each.payments}

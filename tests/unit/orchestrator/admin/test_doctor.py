@@ -356,10 +356,11 @@ def test_users_without_a_usable_passkey_and_a_missing_second_approver_are_report
     ]
     gateway = node("gateway")
     gateway.counters["second_approver"] = in_force
-    answers = {"describe_nodes": [gateway], "find_unlisted_running": [], "is_running": True, "list_users": users}
+    answers = {"describe_nodes": [gateway], "find_unlisted_running": [], "is_running": True}
     for name, answer in answers.items():
         monkeypatch.setattr(checks, name, lambda _, answer=answer: answer)
-    monkeypatch.setattr("orchestrator.admin.monitoring.logins.list_users", lambda _: users)
+    monkeypatch.setattr(checks, "list_users", lambda _, only_staff: users[2:] if only_staff else users)
+    monkeypatch.setattr("orchestrator.admin.monitoring.logins.list_users", lambda *_, **__: users[1:2])
     found = problems(folder)
     details = [result.detail for result in found if result.check == "passkeys"]
     assert [[user.name for user in users if f" {user.name}" in text] for text in details] == [

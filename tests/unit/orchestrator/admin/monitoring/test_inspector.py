@@ -2,6 +2,7 @@
 
 import time
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 
@@ -81,17 +82,12 @@ def test_a_local_certificate_that_was_not_renewed_is_a_warning(config, monkeypat
 
 
 @pytest.mark.parametrize(
-    ("hosts", "is_disabled", "codes"),
-    [
-        ([], False, []),
-        (["old", "localhost"], False, []),
-        (["old"], True, []),
-        (["old"], False, ["passkeys_unusable"]),
-    ],
+    ("is_disabled", "codes"),
+    [(True, []), (False, ["passkeys_unusable"])],
 )
-def test_a_user_whose_only_passkeys_are_for_another_host_is_a_warning(
-    config, monkeypatch, hosts, is_disabled, codes
-):
-    user = User(name="ann", is_disabled=is_disabled, passkeys=[{"host": host} for host in hosts])
-    monkeypatch.setattr(logins, "list_users", lambda _: [user])
+def test_a_user_whose_only_passkeys_are_for_another_host_is_a_warning(config, monkeypatch, is_disabled, codes):
+    monkeypatch.setattr(
+        logins, "list_users", listing := Mock(return_value=[User(name="ann", is_disabled=is_disabled)])
+    )
     assert find_codes("passkeys", config) == codes
+    listing.assert_called_once_with(config, only_unusable_passkeys=True, usable_hosts=["localhost"])

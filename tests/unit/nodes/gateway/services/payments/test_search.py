@@ -121,7 +121,7 @@ async def test_a_reference_finds_every_payment_that_shares_it_even_across_calls(
     assert await read_pages(service, short_reference=reference.replace("-", "")) == [[19, 17]]
     assert await read_pages(service, short_reference=reference, page_size=1) == [[19], [17]]
     assert await read_pages(service, short_reference=reference, amount_minor=7) == [[17]]
-    monkeypatch.setattr("nodes.gateway.services.payments.search.SCAN_S", 0)
+    monkeypatch.setattr("nodes.gateway.services.payments.search.start_scan", lambda: lambda: False)
     for name in ("_SCAN_ROWS", "_STEP_COST_MAX"):
         monkeypatch.setattr(f"nodes.storage.search.reader.{name}", 2)
     assert (await read_pages(service, short_reference=reference))[:3] == [[19], [17], []]

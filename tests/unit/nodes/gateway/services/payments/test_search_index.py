@@ -391,8 +391,8 @@ async def shop_sales(gateway, monkeypatch):
     """Return the shop's sales by ID, newest first. A scan examines only a few of them in each call."""
     monkeypatch.setattr(tree, "FANOUT", 4)
     monkeypatch.setattr(reader, "_STEP_COST_MAX", 80)
-    monkeypatch.setattr(sale_search, "SCAN_S", 0)
     monkeypatch.setattr("nodes.gateway.services.payments.search.SCAN_S", 0)
+    monkeypatch.setattr("nodes.gateway.services.payments.search.start_scan", lambda: lambda: False)
     await gateway.write(random_log(3, 1400))
     return {
         format_transaction_id(*it.transaction.key): it
@@ -422,7 +422,17 @@ async def test_a_search_for_a_sale_examines_a_limited_number_and_skips_none(gate
     assert pages[:2] == [[], []]
 
 
-async def test_an_old_receipt_is_on_the_first_page_only_if_its_date_is_given(gateway, shop_sales):
+async def test_a_search_goes_on_until_it_has_found_the_oldest_sale(gateway, shop_sales, monkeypatch):
+    monkeypatch.setattr("nodes.gateway.services.payments.search.start_scan", lambda: lambda: True)
+    sale, decision = shop_sales.popitem()
+    assert (await find_sales(gateway, short_reference(sale)))[0] == [sale]
+    page = await search_payments(
+        gateway, operator_pb2.SearchPaymentsRequest(short_reference=short_reference(sale))
+    )
+    assert [it.sequence for it in page.payments] == [decision.sequence]
+
+
+async def test_a_search_that_is_out_of_time_finds_an_old_receipt_by_its_date(gateway, shop_sales):
     sale, decision = shop_sales.popitem()
     reference, end_us = short_reference(sale), decision.decided_at_us + 1
     assert (await find_sales(gateway, reference, decided_before=timestamp_to_proto(end_us)))[0] == [sale]
