@@ -36,7 +36,6 @@ from nodes.core.history.records import (
     Chain,
     GatewayRecords,
     LogPosition,
-    Recovery,
     RegistryRecords,
     SummaryPage,
 )
@@ -114,7 +113,7 @@ def read_snapshot(
                     node.start_after(start)
                 else:
                     node.verify_file()
-        with Progress("reading the nodes' records", sum(node.count for node in nodes.values())) as progress:
+        with Progress("reading the nodes' records", sum(node.work for node in nodes.values())) as progress:
             records, ledgers = nodes[GATEWAY].gateway_records(spool, progress, snapshot.epoch), []
             for bank in (bank for bank in snapshot.banks if bank.bank not in absent):
                 with _noting_absence(bank.bank, absent):
@@ -153,7 +152,7 @@ async def download_ledger(client: NodeClient, bank: str, target: Database) -> No
         else:
             node.verify_file()
         with TemporaryFile() as spool:
-            with Progress(f"reading the ledger of {bank}", node.count) as progress:
+            with Progress(f"reading the ledger of {bank}", node.work) as progress:
                 records = node.bank_records(spool, progress, has_outbox=first.created.has_own_ledger)
             await copy_node(replace(records, proof=first.proof), target)
         async with await target.open_bank(bank) as store:
@@ -320,6 +319,19 @@ class _RemoteReader:
         return self._head.last_sequence - (self._start.last_sequence if self._start else 0)
 
     @property
+    def work(self) -> int:
+        """The number of records and chain entries to fetch, which take about equally long."""
+        return self.count + sum(max(until - after, 0) for after, until in self._list_chain_spans())
+
+    def _list_chain_spans(self) -> list[tuple[int, int]]:
+        """Leave out the entry numbers that recoveries have skipped, of which there can be billions."""
+        recoveries = [each for page in self.state for each in page.recoveries] if self.name == GATEWAY else []
+        first = self._start.number if self._start else 0
+        starts = [first, *(max(each.entry - 1, first) for each in recoveries)]
+        ends = [*(min(each.follows, self._head.number) for each in recoveries), self._head.number]
+        return list(zip(starts, ends, strict=True))
+
+    @property
     def accounts(self) -> list[Account]:
         """A bank's accounts."""
         return [account for page in self.state for account in page.accounts]
@@ -338,9 +350,7 @@ class _RemoteReader:
             decisions=self._spool(spool, self._fetch_records(progress), list[Decision]),
             contradictions=[each for page in state for each in page.contradictions],
             resolutions=resolutions,
-            chain=self._hash_chain(spool, progress, recoveries).with_actions(
-                recoveries, resolutions, windows, changes
-            ),
+            chain=self._hash_chain(spool, progress).with_actions(recoveries, resolutions, windows, changes),
             recoveries=recoveries,
             registry=RegistryRecords(changes, list(users)),
             windows=windows,
@@ -360,8 +370,8 @@ class _RemoteReader:
             count=self.count,
         )
 
-    def _hash_chain(self, spool: IO[bytes], progress: Progress, recoveries: Sequence[Recovery] = ()) -> Chain:
-        pages = self._spool(spool, self._fetch_chain(recoveries, progress), ChainPage)
+    def _hash_chain(self, spool: IO[bytes], progress: Progress) -> Chain:
+        pages = self._spool(spool, self._fetch_chain(progress), ChainPage)
         return Chain(
             lambda: (each for page in pages() for each in page.entries),
             lambda: (each for page in pages() for each in page.checkpoints),
@@ -386,14 +396,11 @@ class _RemoteReader:
             yield from page
             request.after = page[-1].sequence
 
-    def _fetch_chain(self, recoveries: Sequence[Recovery], progress: Progress) -> Iterator[bytes]:
-        """Leave out the entry numbers that ``recoveries`` skipped, of which there can be billions."""
-        starts = [0, *(max(each.entry - 1, 0) for each in recoveries)]
-        ends = [*(min(each.follows, self._head.number) for each in recoveries), self._head.number]
-        for start, until in zip(starts, ends, strict=True):
-            for after in range(max(start, self._start.number if self._start else 0), until, CHAIN_PAGE):
+    def _fetch_chain(self, progress: Progress) -> Iterator[bytes]:
+        for start, until in self._list_chain_spans():
+            for after in range(start, until, CHAIN_PAGE):
                 yield self._call(pb.ReadChainRequest(after=after, until=until)).page
-                progress.advance()
+                progress.advance(min(CHAIN_PAGE, until - after))
 
     def _spool(self, file: IO[bytes], pages: Iterable[bytes], kind: type[Page]) -> Callable[[], Iterator[Page]]:
         """Append ``pages`` to ``file``. Return a function that yields those that are not empty, decoded."""

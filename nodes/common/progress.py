@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sized
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Self, TypeVar
 
 from interbank.sanitize import escape_unprintable
@@ -23,6 +23,8 @@ _FIRST_ESTIMATE_S = 2.0
 _TERMINAL_INTERVAL_S = 0.25
 _LOG_INTERVAL_S = 10.0
 """The time between two estimates, which keeps the log of a nightly job readable."""
+_stages: list["Progress"] = []
+"""The stages that have been entered, outermost first."""
 
 
 class Progress:
@@ -46,15 +48,25 @@ class Progress:
         self._lock = threading.Lock()
 
     def __enter__(self) -> Self:
+        outer = _stages[-1:]
+        _stages.append(self)
+        for stage in outer:
+            stage.clear()  # A terminal has one line for progress.
         return self
 
     def __exit__(self, *_: object) -> None:
         if self._timer:
             self._timer.cancel()
+        self.clear()
+        _stages.remove(self)
+
+    def clear(self) -> None:
+        """Remove the message until the next update."""
         with self._lock, suppress(OSError):
             self._message = ""
             if self._display:
                 self._display.stop()
+                self._display = None
 
     def update(self, message: str, done: int | None = None) -> None:
         """Replace the message, and set the amount of work that is ``done``."""
@@ -130,6 +142,25 @@ class Progress:
         display.add_task("", total=self._total or None)
         display.start()
         return display
+
+
+@contextmanager
+def show_waiting(label: str) -> Iterator[None]:
+    """Report how long a stage has lasted whose amount of work is unknown. A stage within it speaks instead."""
+    has_ended = threading.Event()
+
+    def tick() -> None:
+        while not has_ended.wait(_TERMINAL_INTERVAL_S):
+            if _stages[-1] is progress:
+                progress.advance()
+
+    with Progress(label) as progress:
+        (thread := threading.Thread(target=tick, daemon=True)).start()
+        try:
+            yield
+        finally:
+            has_ended.set()
+            thread.join()
 
 
 def _format_time(duration_s: float) -> str:

@@ -8,6 +8,7 @@ from typing import Any
 
 from interbank.deadlines import deadlines
 from interbank.v1.operator_pb2 import FoundPayment, SearchPaymentsRequest
+from nodes.common.progress import show_waiting
 from nodes.core.models import Kind, Outcome, Reason
 from nodes.presentation.settlement import accounts_as_paid
 from nodes.telemetry.archives import list_files, read_lines
@@ -42,7 +43,7 @@ def fetch_latest(config: ClusterConfig, count: int, user: str = "", reference: s
     history, which does not include declined payments to the user. A ``reference`` selects the payments whose
     receipts show it. Raises `ClientError`.
     """
-    with connect_gateway(config) as gateway:
+    with connect_gateway(config) as gateway, show_waiting("searching the payments"):
         request = SearchPaymentsRequest(user=user, short_reference=reference, page_size=min(count, 500))
         return list(map(_to_line, islice(search_payments(gateway, request), count)))
 

@@ -118,6 +118,7 @@ def books(
     """
     from interbank.deadlines import deadlines
     from interbank.v1.reconciliation_pb2 import GetReconciliationRequest, ListReconciliationItemsRequest
+    from nodes.common.progress import show_waiting
     from nodes.presentation import reconciliation as words
     from nodes.presentation.signatures import signing_to_json
     from orchestrator.admin.client import connect_gateway
@@ -144,7 +145,8 @@ def books(
         if line:
             _print_items(gateway.pages(request, deadlines.slow_call_s), output, dialect)
             return
-        figures = gateway.call(GetReconciliationRequest(bank=bank, window=number), deadlines.slow_call_s)
+        with show_waiting("adding up the records"):
+            figures = gateway.call(GetReconciliationRequest(bank=bank, window=number), deadlines.slow_call_s)
         report = words.Report(figures, words.name_period(window, zone, figures.last_date))
         if sign:
             report = _sign(gateway, report, actor, allow_unresolved=allow_unresolved, is_confirmed=yes)

@@ -153,6 +153,7 @@ def export(*, number: int, path: Path, dialect: Dialect, output: str, folder: Cl
     from interbank.feed import STATEMENT_TIMEOUT_S
     from interbank.v1.settlement_pb2 import GetWindowRequest, ListWindowAccountsRequest
     from nodes.common.files import atomic_write
+    from nodes.common.progress import show_waiting
     from nodes.presentation.settlement import ACCOUNT_COLUMNS, accounts_to_rows
 
     if path.suffix.lower() != ".csv":  # The rename would also replace cluster.yaml or /dev/stdout.
@@ -167,7 +168,8 @@ def export(*, number: int, path: Path, dialect: Dialect, output: str, folder: Cl
     with _connect(folder) as gateway:
         if not gateway.call(GetWindowRequest(number=number)).window.HasField("closed_at"):
             click.echo(f"Window {number} is still open, so its figures can change.", err=True)
-        atomic_write(path, encode(gateway))
+        with show_waiting(f"reading the accounts of window {number}"):
+            atomic_write(path, encode(gateway))
     print_result(output, f"Wrote the accounts of window {number} to {path}.", window=number, path=str(path))
 
 

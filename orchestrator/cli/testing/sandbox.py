@@ -143,6 +143,7 @@ def up(*, lifetime_s: float | None, is_foreground: bool, output: str, **values: 
       cluster sandbox up --origin http://localhost:3000 --owner-pid $$
       cluster sandbox up --foreground --listen 0.0.0.0:8080 --plain-http
     """
+    from nodes.common.progress import show_waiting
     from orchestrator.lab.sandbox.lifecycle import SandboxOptions, run_sandbox, start_sandbox
     from orchestrator.output.errors import sigterm_as_ctrl_c
 
@@ -152,7 +153,9 @@ def up(*, lifetime_s: float | None, is_foreground: bool, output: str, **values: 
                 run_sandbox(SandboxOptions(lifetime_s=lifetime_s, **values), partial(_print_fields, output))
         else:
             options = SandboxOptions(lifetime_s=lifetime_s or _DEFAULT_LIFETIME_S, **values)
-            _print_fields(output, start_sandbox(options))
+            with show_waiting("starting the sandbox"):
+                fields = start_sandbox(options)
+            _print_fields(output, fields)
 
 
 @sandbox.command()

@@ -3,10 +3,12 @@
 import errno
 import io
 import sys
+import time
 
 import pytest
 
-from nodes.common.progress import Progress
+from nodes.common import progress as module
+from nodes.common.progress import Progress, show_waiting
 from tests.support.timing import wait_until
 
 
@@ -36,6 +38,21 @@ def test_work_of_unknown_or_underestimated_size_shows_the_elapsed_time(
 ) -> None:
     work(total, [1, 5])
     assert capsys.readouterr().err == "copying: 5 s so far\n"
+
+
+def test_a_wait_is_reported_without_any_update_except_while_a_stage_within_it_runs(capsys, monkeypatch):
+    for name in ("_FIRST_ESTIMATE_S", "_LOG_INTERVAL_S", "_TERMINAL_INTERVAL_S"):
+        monkeypatch.setattr(module, name, 0.001)
+    with show_waiting("checking"):
+        wait_until(lambda: "checking: " in capsys.readouterr().err, "shown")
+        with Progress("copying"):
+            capsys.readouterr()
+            time.sleep(0.05)
+            assert capsys.readouterr().err.count("checking: ") <= 1  # A tick may have been under way.
+        wait_until(lambda: "checking: " in capsys.readouterr().err, "shown again")
+    capsys.readouterr()
+    time.sleep(0.02)
+    assert capsys.readouterr() == ("", "")
 
 
 def test_a_slow_start_does_not_distort_the_estimate(capsys: pytest.CaptureFixture[str]) -> None:
