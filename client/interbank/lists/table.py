@@ -32,7 +32,7 @@ _FORMULA_ERROR = re.compile(
 _SPLIT_THOUSANDS = re.compile(r"[^\d,]*\d{1,3}(,\d{2,3})*,\d{3}(\.\d+)?( ?[A-Z]{3}| ?[^\w\s,])?(?=,|$)")
 _SPLIT_DECIMALS = re.compile(r"[^\d,]*\d+,\d{1,3}(\.\d+)?( ?[A-Z]{3}| ?[^\w\s,])?(?=,|$)")
 _TOTAL = re.compile(
-    r"((grand |sub-?)?totals?|totaal|totale|sum|(gesamt|zwischen|end)?summe"
+    r"((grand |sub-?)?totals?|totaal|totale|sum|summa|somme|razem|(gesamt|zwischen|end)?summe"
     r"|(ins)?gesamt(betrag|ergebnis)?|ergebnis)([\s:(].*)?",
     re.IGNORECASE,
 )
