@@ -1,7 +1,8 @@
 """The users and the transactions of a synthetic closed loop, in the layout of docs/how-to/closed-loop.md.
 
-One bank has 5,000 members, 2 cashiers, and 30 stalls with 2 tills each. The popularity of the stalls follows
-Zipf's law, so the busiest stall has a quarter of all sales. Every 100 payments consist of about:
+One bank has 2 cashiers and a `Population`, usually of 5,000 members and 30 stalls. Each stall has 2 tills. The
+stalls' popularity follows Zipf's law, so the busiest of 30 has a quarter of all sales. Every 100 payments consist
+of about:
 
     64   a member approves a till's payment request
     28   a member pays a stall's printed code
@@ -20,7 +21,8 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from hashlib import sha256
-from itertools import accumulate, product
+from itertools import accumulate, cycle, product
+from typing import NamedTuple
 from uuid import UUID
 from zlib import crc32
 
@@ -39,10 +41,7 @@ from orchestrator.lab.bench.history import DAY_US, NEEDLE_KEY, Batch
 from orchestrator.lab.bench.statements import Statements
 
 BANK = "UNION"
-STALLS = ("shop", *(f"stall-{rank}" for rank in range(2, 31)))
-"""The stalls, busiest first."""
-MEMBERS = tuple(f"m{number:04}" for number in range(1, 5000))
-"""All members but the needle's payer."""
+BUSIEST_STALL = "shop"
 NEEDLE_PAYER, NEEDLE_NAME = "needle", "Zora Nadel"
 
 _CASHIERS = "desk1", "desk2"
@@ -51,10 +50,24 @@ _OPERATOR = "preload"
 _PAYMENTS_PER_YEAR = 4_000_000
 _FLOAT_MINOR = 500_000
 _CODE_LIFETIME_S = 600
-_CUMULATIVE_POPULARITY = [*accumulate(1 / rank for rank in range(1, len(STALLS) + 1))]
 _GIVEN_NAMES = "Anna", "Jonas", "Mia", "Emre", "Léa", "Paul", "Priya", "Jürgen", "Sofia", "Chen", "Ida", "Omar"
 _SURNAME_STARTS = "Alt", "Berg", "Eich", "Grün", "Hof", "Kirch", "Lind", "Neu", "Rosen", "Stein", "Wald"
 _SURNAME_ENDS = "bach", "bauer", "berger", "dorf", "feld", "hauser", "mann", "meier", "müller", "ner", "thal"
+
+
+class Population(NamedTuple):
+    """The numbers of a campus's members and stalls."""
+
+    members: int = 5000
+    stalls: int = 30
+
+    def list_members(self) -> list[str]:
+        """Return the user names of all members but the needle's payer."""
+        return [f"m{number:04}" for number in range(1, self.members)]
+
+    def list_stalls(self) -> list[str]:
+        """Return the user names of the stalls, busiest first."""
+        return [BUSIEST_STALL, *(f"stall-{rank}" for rank in range(2, self.stalls + 1))]
 
 
 def duration_us(payments: int) -> int:
@@ -68,28 +81,28 @@ def till_key(stall: str, till: str = _TILLS[0]) -> str:
     return f"{body}{crc32(body.encode()):08x}"
 
 
-def display_names() -> dict[str, str]:
+def display_names(population: Population) -> dict[str, str]:
     """Return the name of each member. Only the needle's payer has no namesake."""
     parts = product(_SURNAME_STARTS, _SURNAME_ENDS, _GIVEN_NAMES)
     names = [f"{given} {start}{end}" for start, end, given in parts]
-    return {user: names[number % len(names)] for number, user in enumerate(MEMBERS)} | {NEEDLE_PAYER: NEEDLE_NAME}
+    return dict(zip(population.list_members(), cycle(names))) | {NEEDLE_PAYER: NEEDLE_NAME}
 
 
-def users(password_hash: str, at_us: int) -> Iterator[User]:
+def users(population: Population, password_hash: str, at_us: int) -> Iterator[User]:
     """Yield the account holders, who all have the same password. The tills were paired at ``at_us``."""
 
     def holder(name: str, merchant: Merchant | None = None, limits: UserLimits | None = None) -> User:
         declared = DeclaredUser(name, Role.CUSTOMER, password_hash, {BANK: 0}, limits=limits, merchant=merchant)
         return replace(new_user(declared, password_hash, _OPERATOR), changed_at_us=at_us, changed_by=_OPERATOR)
 
-    yield from map(holder, (*MEMBERS, NEEDLE_PAYER))
+    yield from map(holder, (*population.list_members(), NEEDLE_PAYER))
     for number, name in enumerate(_CASHIERS, 1):
         yield holder(
             name,
             Merchant(f"Cash Desk {number}", is_cashier=True, float_minor=_FLOAT_MINOR),
             UserLimits(10_000, 10_000_000),
         )
-    for rank, name in enumerate(STALLS, 1):
+    for rank, name in enumerate(population.list_stalls(), 1):
         stall = holder(name, Merchant(f"Stall {rank}"))
         tills = (
             ApiKey(digest_api_key(till_key(name, till)), till, (Scope.TILL,), stall.credential_digest, at_us)
@@ -102,19 +115,26 @@ class Campus:
     """Generates the transactions in constant memory. To continue a history, pass its balances and a new seed."""
 
     def __init__(
-        self, currency: str, balances_minor: Mapping[str, int], seed: int, statements: Statements
+        self,
+        population: Population,
+        currency: str,
+        balances_minor: Mapping[str, int],
+        seed: int,
+        statements: Statements,
     ) -> None:
+        self._members, self._stalls = population.list_members(), population.list_stalls()
+        self._cumulative_popularity = [*accumulate(1 / rank for rank in range(1, population.stalls + 1))]
         self._statements = statements
         self._currency, self._balances_minor = currency, Counter(balances_minor)
         self._random = random.Random(seed)
-        self._till_ids = {stall: [api_key_id(till_key(stall, till)) for till in _TILLS] for stall in STALLS}
+        self._till_ids = {stall: [api_key_id(till_key(stall, till)) for till in _TILLS] for stall in self._stalls}
 
     def needle(self, at_us: int) -> Iterator[Batch]:
         """Yield the cashiers' floats, the needle, and the top-up that pays for the needle."""
         for cashier in _CASHIERS:
             yield self._commit(self._funding(THE_BANK, cashier, _FLOAT_MINOR, "float"), at_us)
         yield self._commit(self._transfer(NEEDLE_PAYER, 2000, at_us), at_us)
-        sale = self._payment(NEEDLE_PAYER, STALLS[0], 350, at_us)
+        sale = self._payment(NEEDLE_PAYER, BUSIEST_STALL, 350, at_us)
         yield self._commit(replace(sale, payment_id=UUID(payment_id_from_key(NEEDLE_KEY)).bytes), at_us)
 
     def batches(
@@ -126,12 +146,12 @@ class Campus:
             at_us = start_us + (end_us - start_us) * number // payments
             if at_us >= payout_us:
                 payout_us = next_month_us(at_us)
-                for stall in filter(self._balances_minor.get, STALLS):
+                for stall in filter(self._balances_minor.get, self._stalls):
                     payout = self._funding(stall, THE_BANK, self._balances_minor[stall], "takings of the month")
                     self._statements.pay_out(payout, at_us)
                     yield self._commit(payout, at_us)
             # The members join gradually, so that a small history does not consist of first top-ups.
-            member = MEMBERS[self._random.randrange(min(len(MEMBERS), 1 + number // 20))]
+            member = self._members[self._random.randrange(min(len(self._members), 1 + number // 20))]
             price_minor = self._random.randrange(100, 900, 10)
             can_pay = self._balances_minor[member] >= price_minor
             for transaction in self._sale(member, price_minor, at_us) if can_pay else self._top_up(member, at_us):
@@ -144,7 +164,7 @@ class Campus:
 
     def _sale(self, member: str, price_minor: int, at_us: int) -> Iterator[Transaction]:
         choices = self._random
-        [stall] = choices.choices(STALLS, cum_weights=_CUMULATIVE_POPULARITY)
+        [stall] = choices.choices(self._stalls, cum_weights=self._cumulative_popularity)
         if choices.random() < 0.7:
             if choices.random() < 0.02:
                 yield (abandoned := self._request(stall, price_minor, at_us))

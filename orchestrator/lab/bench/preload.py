@@ -213,36 +213,37 @@ async def _plan(
     )
 
 
-async def _plan_closed_loop(
+async def _plan_closed_loop(  # noqa: PLR0913
     config: ClusterConfig,
     gateway: GatewayState,
     bank: BankState,
     statements: Statements,
     *,
+    population: campus.Population,
     payments: int,
     now_us: int,
 ) -> tuple[int, Iterator[Batch]]:
     """Do the same as `_plan` for a closed loop. For a new history, also add its users to the registry."""
     store, first_us = gateway.store, now_us - campus.duration_us(payments)
     password_hash = read_users(config)[0].password_hash
-    users = list(campus.users(password_hash, first_us))
+    users = list(campus.users(population, password_hash, first_us))
     if last_sequence := gateway.chain.head.last_sequence:
         [newest] = await store.read_decisions(last_sequence - 1, last_sequence)
         accounts = await bank.store.load_accounts([user.name for user in users])
         history = campus.Campus(
-            config.currency, {it.name: it.posted for it in accounts}, last_sequence, statements
+            population, config.currency, {it.name: it.posted for it in accounts}, last_sequence, statements
         )
         return newest.decided_at_us, history.batches(payments, newest.decided_at_us, now_us, _monthly(config))
     for page in pages(users):
         passwords = {user.name: StoredPassword(password_hash) for user in page}
         change = RegistryChange(0, _OPERATOR, "members", first_us)
         await store_registry_change(store, gateway.chain, change, page, passwords)
-    names = campus.display_names()
+    names = campus.display_names(population)
     rows = await changed_display_names(store, names, first_us, {user: f"{user}@campus.example" for user in names})
     opened = [(user.name, campus.BANK) for user in users]
     await store.commit(GatewayChanges(registry=RegistryWrites(opened=opened, display_names=rows)))
     holders = [DeclaredUser(user.name, user.role, "", {campus.BANK: 0}) for user in users]
-    history = campus.Campus(config.currency, {}, 0, statements)
+    history = campus.Campus(population, config.currency, {}, 0, statements)
     return first_us, chain(
         _openings(holders, config.currency, first_us),
         history.needle(first_us),
@@ -269,7 +270,9 @@ async def _list_payees(store: GatewayStore, names: Iterable[str], banks: Sequenc
         await store.commit(GatewayChanges(registry=RegistryWrites(opened=list(product(page, banks)))))
 
 
-async def _preload(config: ClusterConfig, payees: int, payments: int, *, is_closed_loop: bool) -> None:
+async def _preload(
+    config: ClusterConfig, payees: int, payments: int, population: campus.Population | None
+) -> None:
     now_us = time.time_ns() // 1000
     empty = OpeningAccounts(config.currency, {f"payee-{number}": 0 for number in range(payees)})
     async with AsyncExitStack() as files:
@@ -279,9 +282,9 @@ async def _preload(config: ClusterConfig, payees: int, payments: int, *, is_clos
             banks[name] = await load_state(name, store)
             await open_all_accounts(banks[name], empty, now_us - DURATION_US)
         customers = [user for user in read_users(config) if user.accounts]
-        if is_closed_loop and not (campus.BANK in banks and read_users(config)):
+        if population and not (campus.BANK in banks and read_users(config)):
             raise CommandError(f"a closed loop needs the bank {campus.BANK}, and a user in {config.users}")
-        if payments and not is_closed_loop and len(customers) < 3:
+        if payments and not population and len(customers) < 3:
             raise CommandError(f"{config.users} needs a merchant and two more customers with accounts")
         gateway = await files.enter_async_context(await database_at(config.database(GATEWAY)).open_gateway())
         key = require_hmac_key(config.folder, config.folder.commit_log_key)
@@ -295,15 +298,21 @@ async def _preload(config: ClusterConfig, payees: int, payments: int, *, is_clos
         log = files.enter_context(closing(TransactionLog(log_file)))
         await log.open(gateway)
         state = await begin_epoch(gateway, parse_time_zone(config.time_zone), timeout_ms=0)
-        statements = await _load_statements(config, gateway, payments, now_us) if is_closed_loop else None
-        if statements:
+        statements = await _load_statements(config, gateway, payments, now_us) if population else None
+        if population and statements:
             first_us, batches = await _plan_closed_loop(
-                config, state, banks[campus.BANK], statements, payments=payments, now_us=now_us
+                config,
+                state,
+                banks[campus.BANK],
+                statements,
+                population=population,
+                payments=payments,
+                now_us=now_us,
             )
         else:
             first_us, batches = await _plan(gateway, customers, config.currency, payments, now_us)
         with Progress(f"writing {payments:,} payments", now_us - first_us) as progress:
-            schedule = _monthly(config) if is_closed_loop else None
+            schedule = _monthly(config) if population else None
             await _Writer(state, banks, log, statements).write(batches, progress, first_us, schedule)
 
 
@@ -330,10 +339,10 @@ async def _preload(config: ClusterConfig, payees: int, payments: int, *, is_clos
 )
 @click.option(
     "--closed-loop",
-    "is_closed_loop",
-    is_flag=True,
-    help="Write the history of a campus instead of a shop. Its members and stalls get the password of the first"
-    " user in users.json.",
+    type=(click.IntRange(2), click.IntRange(1)),
+    metavar="MEMBERS STALLS",
+    help="Write the history of a campus with that many members and stalls, instead of a shop's. They get the"
+    " password of the first user in users.json.",
 )
 @click.option(
     "--lifeline-fd",
@@ -341,7 +350,9 @@ async def _preload(config: ClusterConfig, payees: int, payments: int, *, is_clos
     help="The file descriptor of a pipe inherited from the parent process. This program exits when the pipe is"
     " closed, so that it does not outlive its parent.",
 )
-def main(path: Path, payments: int, payees: int, lifeline_fd: int | None, *, is_closed_loop: bool) -> None:
+def main(
+    path: Path, payments: int, payees: int, lifeline_fd: int | None, closed_loop: tuple[int, int] | None
+) -> None:
     """Add a synthetic history of payments to a stopped cluster, for use in benchmarks.
 
     Never run this program on a cluster that has real accounts.
@@ -352,7 +363,9 @@ def main(path: Path, payments: int, payees: int, lifeline_fd: int | None, *, is_
         for folder in (config.folder.state, config.folder.logs):
             folder.mkdir(mode=0o700, exist_ok=True)
         with postgres.running(config):
-            asyncio.run(_preload(config, payees, payments, is_closed_loop=is_closed_loop))
+            asyncio.run(
+                _preload(config, payees, payments, campus.Population(*closed_loop) if closed_loop else None)
+            )
     except (CommandError, ConfigError, RecoveryError) as error:
         raise click.ClickException(str(error)) from error
 

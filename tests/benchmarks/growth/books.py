@@ -1,11 +1,9 @@
-"""The sections about a closed loop's real account: the reconciliation, and the import of a day's statement."""
+"""A closed loop's real account: the section about the reconciliation, and the account's next statement."""
 
 import asyncio
-import json
-import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from datetime import date, datetime, timedelta
+from datetime import datetime
 from decimal import Decimal
 from statistics import median
 from zoneinfo import ZoneInfo
@@ -18,22 +16,18 @@ from nodes.core.process_names import GATEWAY
 from nodes.core.settlement import Window
 from nodes.storage import database_at
 from nodes.storage.gateway_tables import BANK_TRANSFER
-from orchestrator.lab.bench.campus import BANK, MEMBERS
-from orchestrator.lab.bench.statements import IBAN, LAG_DAYS
+from orchestrator.lab.bench.campus import BANK
 from orchestrator.supervisor.lifecycle import postgres
-from tests.benchmarks.growth.closed_loop import load_s, time_pages
 from tests.benchmarks.growth.figures import Figure, Settings
-from tests.benchmarks.growth.memory import run_command
-from tests.benchmarks.growth.shop import OPERATOR, REAL_ACCOUNT, TIMEOUT_S, History, Shop, require
+from tests.benchmarks.growth.pages import load_s
+from tests.benchmarks.growth.shop import OPERATOR, TIMEOUT_S, History, Shop, require
 from tests.support import camt
 
 _PAGE_TARGET_MS = 2000
-_TRANSFERS_PER_DAY = 440
-"""The campus has that many at its full size."""
 _TRANSFER_AMOUNT = "20.00"
 
 
-def _read_records(shop: Shop) -> tuple[RealAccount, list[BankTransfer], Sequence[Window]]:
+def read_records(shop: Shop) -> tuple[RealAccount, list[BankTransfer], Sequence[Window]]:
     """Return the real account of a stopped cluster, its entries, and the closed windows."""
 
     async def read() -> tuple[RealAccount, list[BankTransfer], Sequence[Window]]:
@@ -52,7 +46,7 @@ def measure_reconciliation(history: History, settings: Settings) -> Iterator[Fig
     A baseline loads the page of the same month, which it cannot sign.
     """
     with history.copy() as shop:
-        account, entries, windows = _read_records(shop)
+        account, entries, windows = read_records(shop)
         zone = ZoneInfo(shop.config.time_zone)
         closes = {it.number: str(datetime.fromtimestamp(it.closed_at_us / 1e6, zone).date()) for it in windows}
         first_missing = add_days(account.imported_through, 1)
@@ -64,11 +58,10 @@ def measure_reconciliation(history: History, settings: Settings) -> Iterator[Fig
         def measure(title: str, path: str, balance_minor: int) -> Figure:
             shop.serve()
             with shop.browser(OPERATOR) as browser:
-                [figure] = time_pages(
-                    history, settings, browser, [(title, path, format_money(balance_minor, "EUR"))]
-                )
-            note = f"{figure.note} The account has {len(entries):,} entries."
-            return figure._replace(note=note, at_most=_PAGE_TARGET_MS)
+                expected = format_money(balance_minor, "EUR")
+                first_ms, *later_ms = (1000 * load_s(browser, path, expected) for _ in range(1 + settings.rounds))
+            note = f"Later loads took at most {max(later_ms):,.0f} ms. The account has {len(entries):,} entries."
+            return Figure(f"{title} (ms)", history.payments, max(first_ms, *later_ms), note, _PAGE_TARGET_MS)
 
         yield measure("The reconciliation for now", "/reconciliation", account.balance_minor)
         shop.down()
@@ -94,42 +87,8 @@ def _time_in_turns(shops: Sequence[Shop], path: str, rounds: int) -> list[float]
     return [median(times_s) for times_s in zip(*loads_s, strict=True)]
 
 
-def measure_import(history: History, settings: Settings) -> Iterator[Figure]:
-    """Import the next daily statements with the command. Let a baseline import the same files."""
-    with ExitStack() as stack:
-        shops = [stack.enter_context(copied.copy()) for copied in (history, *settings.baselines[-1:])]
-        account, _, _ = _read_records(shops[0])
-        for shop in shops:
-            if IBAN not in (text := shop.folder.config.read_text()):
-                shop.folder.config.write_text(text.replace("ceiling:", f"{REAL_ACCOUNT}, ceiling:"))
-            shop.serve()
-        # The two take turns, so that a change in the machine's speed affects both.
-        files = _next_statements(account, min(settings.rounds, LAG_DAYS))
-        days_s = [[_import_s(shop, content) for shop in shops] for content in files]
-    ours_s, *others_s = map(median, zip(*days_s, strict=True))
-    title = f"Import of a day's {_TRANSFERS_PER_DAY} bank transfers: duration"
-    yield Figure(f"{title} (s)", history.payments, ours_s, f"This is the median of {len(days_s)} days.")
-    for theirs_s in others_s:
-        note = f"{ours_s:.2f} against {theirs_s:.2f} s. The history of release 3.1 has no earlier statements."
-        yield Figure(f"{title} relative to release 3.1", history.payments, ours_s / theirs_s, note, at_most=1)
-
-
-def _next_statements(account: RealAccount, days: int) -> Iterator[bytes]:
-    opening = Decimal(account.balance_minor) / 100
-    for number in range(days):
-        day = str(date.fromisoformat(account.imported_through) + timedelta(days=1 + number))
-        members = MEMBERS[number * _TRANSFERS_PER_DAY :][:_TRANSFERS_PER_DAY]
-        entries = [camt.booking(day, _TRANSFER_AMOUNT, reference_of(f"{member}@{BANK}")) for member in members]
-        yield camt.file_of(*entries, opening=str(opening))
-        opening += camt.total(*entries)
-
-
-def _import_s(shop: Shop, content: bytes) -> float:
-    (path := shop.folder.root.with_name("statement.xml")).write_bytes(content)
-    with tempfile.TemporaryFile() as output:
-        cost = run_command(
-            shop, "account", "deposit-statement", str(path), "--yes", "--output", "json", stdout=output
-        )
-        output.seek(0)
-        require(len(json.load(output)["credited"]) == _TRANSFERS_PER_DAY, "not every transfer was credited")
-    return cost.duration_s
+def next_statement(account: RealAccount, members: Sequence[str]) -> bytes:
+    """Return the statement of the next day, on which the ``members`` top up."""
+    day = add_days(account.imported_through, 1)
+    entries = [camt.booking(day, _TRANSFER_AMOUNT, reference_of(f"{member}@{BANK}")) for member in members]
+    return camt.file_of(*entries, opening=str(Decimal(account.balance_minor) / 100))

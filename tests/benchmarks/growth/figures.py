@@ -15,6 +15,8 @@ class Settings(NamedTuple):
     statement_rows: int
     baselines: Sequence[History] = ()
     """The histories of the checkout that ``--against`` names."""
+    step_texts: Sequence[str] = ()
+    """If there are any, only the steps whose titles contain one of them are timed."""
 
 
 class Figure(NamedTuple):

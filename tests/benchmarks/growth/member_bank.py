@@ -27,7 +27,7 @@ def measure_own_view(history: History, settings: Settings) -> Iterator[Figure]:
     size = history.payments
     with history.serving() as shop, asyncio.Runner() as runner, log_in_payers(shop, runner) as payers:
         window = _close_large_window(shop, payers, min(_ITEMS_MAX, size // _PAYMENTS_PER_ITEM))
-        run = partial(_run_as_bank, shop, _write_bank_directory(shop))
+        run = partial(_run_as_bank, shop, write_bank_directory(shop, MERCHANT_BANK))
         report = json.loads(run("report", window, "-o", "json"))
         items = report["out_count"] + report["in_count"] + report["within_count"]
 
@@ -63,13 +63,13 @@ def _close_large_window(shop: Shop, payers: Payers, transfers: int) -> str:
     return str(window.number)
 
 
-def _write_bank_directory(shop: Shop) -> Path:
+def write_bank_directory(shop: Shop, bank: str) -> Path:
     """Return a directory as a bank on its own host has it, without the cluster.yaml that takes long to load."""
     directory = shop.folder.root / "bank"
     directory.mkdir()
     (directory / "certs").symlink_to(shop.folder.certs)
     addresses = shop.config.addresses
-    (directory / "start").write_text(f"bank --gateway {addresses['gateway']} --listen {addresses[MERCHANT_BANK]}")
+    (directory / "start").write_text(f"bank --gateway {addresses['gateway']} --listen {addresses[bank]}")
     return directory
 
 

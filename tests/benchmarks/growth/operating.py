@@ -137,7 +137,7 @@ def measure_disk(history: History, _: Settings) -> Iterator[Figure]:
 
 def _add_one_percent(shop: Shop, history: History) -> None:
     shop.down()
-    shop.add_payments(max(1, history.payments // 100))
+    shop.add_payments(max(1, history.payments // 100), history.population)
     shop.serve()
 
 
