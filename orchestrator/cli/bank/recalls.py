@@ -142,6 +142,10 @@ def accept_recall(*, recall_id: str, amount: str | None, output: str, **options:
                 request.amount_minor = read_amount(amount, currency)
             except ValueError as error:
                 raise click.BadParameter(str(error), param_hint="--amount") from None
+            if not request.amount_minor:
+                raise click.BadParameter(
+                    "must be above zero: to return nothing, refuse the recall", param_hint="--amount"
+                )
         recall = gateway.call(request, deadlines.attempt_s).recall
     print_recall(recall, output)
     if recall.decline or RecallState(recall.state) not in (RecallState.ACCEPTED, RecallState.RETURNED):
