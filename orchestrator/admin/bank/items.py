@@ -2,13 +2,14 @@
 
 import json
 from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 from interbank.csv_writer import Amount, Cell, CsvWriter, Dialect, Row
 from interbank.deadlines import deadlines
 from interbank.money import format_amount
-from interbank.v1.member_bank_pb2 import BankPayment, ListBankPaymentsRequest
+from interbank.v1.member_bank_pb2 import BankPayment, ListBankPaymentsRequest, ListBankPaymentsResponse
 from nodes.common.local_time import format_local, to_local
 from nodes.core.closed_loop.short_references import short_reference
 from nodes.core.kinds import CUSTOMER_TRANSFERS
@@ -44,11 +45,25 @@ class Item(NamedTuple):
     memo: str
 
 
-def fetch_items(gateway: BankClient, request: ListBankPaymentsRequest, bank: str, currency: str) -> Iterator[Item]:
-    """Yield the items that ``request`` selects, newest first. Raises `interbank.ClientError`."""
-    for page in gateway.pages(request, deadlines.slow_call_s):
+def fetch_items(
+    gateway: BankClient, request: ListBankPaymentsRequest, bank: str, currency: str, *, needs_all: bool = False
+) -> Iterator[Item]:
+    """Yield the items that ``request`` selects, newest first. Raises `interbank.ClientError`.
+
+    If the caller ``needs_all`` items, each page waits for its turn at the gateway while the last one is printed.
+    """
+    pages = gateway.pages(request, deadlines.slow_call_s)
+    for page in _read_ahead(pages) if needs_all else pages:
         for payment in page.payments:
             yield _to_item(payment, bank, currency)
+
+
+def _read_ahead(pages: Iterator[ListBankPaymentsResponse]) -> Iterator[ListBankPaymentsResponse]:
+    with ThreadPoolExecutor(1) as thread:
+        following = thread.submit(lambda: next(pages, None))
+        while (page := following.result()) is not None:
+            following = thread.submit(lambda: next(pages, None))
+            yield page
 
 
 def _to_item(payment: BankPayment, bank: str, currency: str) -> Item:

@@ -80,7 +80,8 @@ def bank_report(*, window: int | None, with_items: bool, output: str, dialect: D
             return
         request = ListBankPaymentsRequest(window=report.window, page_token=report.items_page_token)
         check = ItemCheck(report, status.bank)
-        _print(check.count(fetch_items(gateway, request, status.bank, status.currency)), document, output, dialect)
+        items = fetch_items(gateway, request, status.bank, status.currency, needs_all=True)
+        _print(check.count(items), document, output, dialect)
     if banks := check.list_differing_banks():
         click.echo(
             f"The items with {', '.join(banks)} do not add up to the report. Ask the operator whether the gateway"

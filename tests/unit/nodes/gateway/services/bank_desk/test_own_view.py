@@ -106,7 +106,7 @@ async def test_the_items_of_an_open_window_end_where_its_report_ends(scheme):
 
 async def test_a_report_whose_items_are_missing_fails(scheme, monkeypatch):
     await scheme.pay("alice@HDFC", "bob@ICICI", 1)
-    monkeypatch.setattr("orchestrator.admin.bank.items.fetch_items", lambda *_: [])
+    monkeypatch.setattr("orchestrator.admin.bank.items.fetch_items", lambda *_, **__: [])
     await scheme.run("HDFC", "report", "--items", exit_code=8)
 
 
