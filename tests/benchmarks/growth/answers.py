@@ -9,6 +9,7 @@ from zoneinfo import ZoneInfo
 
 from interbank.api_key_format import api_key_id
 from interbank.names import format_transaction_id
+from nodes.core.closed_loop.real_account import RealAccount
 from nodes.core.closed_loop.short_references import short_reference
 from nodes.core.models import Decision, Kind
 from nodes.core.process_names import GATEWAY
@@ -25,8 +26,8 @@ _TILL_ID = api_key_id(till_key(MERCHANT))
 class Answers:
     """The correct answers, added up from all decisions without the search index or the stored turnover."""
 
-    def __init__(self, zone: ZoneInfo, stalls: Iterable[str]) -> None:
-        self.zone, self._stalls = zone, frozenset(stalls)
+    def __init__(self, zone: ZoneInfo, stalls: Iterable[str], account: RealAccount) -> None:
+        self.zone, self._stalls, self.account = zone, frozenset(stalls), account
         self.sales_minor = Counter[date]()
         self.takings_minor, self.till_minor = Counter[date](), Counter[date]()
         """The takings of the busiest stall and of its first till, after refunds."""
@@ -70,8 +71,9 @@ def read_answers(history: History) -> Answers:
     """Add up the history of a closed loop."""
 
     async def read(config: ClusterConfig) -> Answers:
-        answers = Answers(ZoneInfo(config.time_zone), history.campus.list_stalls())
         async with await database_at(config.database(GATEWAY)).open_gateway() as store:
+            [account] = await store.tables.real_accounts.read_rows()
+            answers = Answers(ZoneInfo(config.time_zone), history.campus.list_stalls(), account)
             for after in range(0, (await store.chain_head()).last_sequence, _SCAN_ROWS):
                 for decision in await store.read_decisions(after, after + _SCAN_ROWS):
                     answers.add(decision)

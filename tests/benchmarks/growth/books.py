@@ -27,7 +27,7 @@ _PAGE_TARGET_MS = 2000
 _TRANSFER_AMOUNT = "20.00"
 
 
-def read_records(shop: Shop) -> tuple[RealAccount, list[BankTransfer], Sequence[Window]]:
+def _read_records(shop: Shop) -> tuple[RealAccount, list[BankTransfer], Sequence[Window]]:
     """Return the real account of a stopped cluster, its entries, and the closed windows."""
 
     async def read() -> tuple[RealAccount, list[BankTransfer], Sequence[Window]]:
@@ -46,7 +46,7 @@ def measure_reconciliation(history: History, settings: Settings) -> Iterator[Fig
     A baseline loads the page of the same month, which it cannot sign.
     """
     with history.copy() as shop:
-        account, entries, windows = read_records(shop)
+        account, entries, windows = _read_records(shop)
         zone = ZoneInfo(shop.config.time_zone)
         closes = {it.number: str(datetime.fromtimestamp(it.closed_at_us / 1e6, zone).date()) for it in windows}
         first_missing = add_days(account.imported_through, 1)

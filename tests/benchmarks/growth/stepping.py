@@ -16,7 +16,6 @@ from nodes.common.errors import CommandError
 from nodes.core.process_names import GATEWAY
 from orchestrator.lab.bench.campus import BANK
 from tests.benchmarks.growth.answers import read_answers
-from tests.benchmarks.growth.books import read_records
 from tests.benchmarks.growth.figures import Figure, Settings, format_number
 from tests.benchmarks.growth.shop import History, require
 from tests.benchmarks.growth.steps import STEPS, Step
@@ -73,13 +72,12 @@ def _time_steps(history: History, steps: Sequence[Step], problems: list[str]) ->
     """Return the timing of each step by its title. A step that fails is described in ``problems`` instead."""
     answers, timings = read_answers(history), {}
     with history.copy() as shop, ExitStack() as clients:
-        account, _, _ = read_records(shop)
         # With the longer deadlines of the other sections, no slow page would fail, and no payment either.
         shop.folder.config.write_text(shop.folder.config.read_text().replace(", payment_timeout: 30s", ""))
         shop.serve()
         shop.run("user", "set", PAYER, "--per-day", "10000")
         shop.run("account", "deposit", f"{PAYER}@{BANK}", "2000", "--id", "payer", "--reason", "top-up")
-        visit, gateway = Visit(history, shop, answers, account, clients), psutil.Process(node_pids(shop)[GATEWAY])
+        visit, gateway = Visit(history, shop, answers, clients), psutil.Process(node_pids(shop)[GATEWAY])
         payer = clients.enter_context(shop.connect(PAYER, renew=True))
         for step in steps:
             try:

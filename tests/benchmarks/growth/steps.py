@@ -235,7 +235,7 @@ STEPS = (
     ),
     _route(MEMBER, "POST /v1/sessions", lambda it: {"user": it["member"], "password": it["password"]}),
     _route(MEMBER, "POST /v1/payments", lambda it: it.order),
-    _route(STALL, "POST /v1/refunds", lambda it: {"payment": it.new_payment}),
+    _route(STALL, "POST /v1/refunds", lambda it: {"original_id": it.new_payment}),
     _route(MEMBER, "POST /v1/authorizations", lambda it: it.order),
     _route(STALL, "POST /v1/authorizations/{new_authorization}/capture", lambda _: {}),
     _route(STALL, "POST /v1/authorizations/{new_authorization}/void", lambda _: {}),

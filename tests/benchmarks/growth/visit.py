@@ -18,7 +18,6 @@ from uuid import uuid4
 import httpx
 
 from interbank.money import format_money
-from nodes.core.closed_loop.real_account import RealAccount
 from nodes.core.closed_loop.short_references import short_reference
 from nodes.core.models import THE_BANK
 from nodes.web.base.cookies import till_cookie_name
@@ -56,8 +55,8 @@ def _total(amounts_minor: Counter[date], first: date, end: date = date.max) -> s
 class Visit:
     """``visit[name]`` is the value of a placeholder. ``clients`` closes the browsers and the API's clients."""
 
-    def __init__(self, history: History, shop: Shop, answers: Answers, account: RealAccount, clients: ExitStack):
-        self.shop, self._answers, self._account, self._clients = shop, answers, account, clients
+    def __init__(self, history: History, shop: Shop, answers: Answers, clients: ExitStack) -> None:
+        self.shop, self._answers, self._clients = shop, answers, clients
         self._members = history.campus.list_members()
         self._browsers: dict[str, httpx.Client] = {}
         self._apis: dict[str, httpx.Client] = {}
@@ -149,7 +148,9 @@ class Visit:
 
     @cached_property
     def statement_of_4400_entries(self) -> Path:
-        (path := self._folder / "statement.xml").write_bytes(next_statement(self._account, self._members[10:4410]))
+        (path := self._folder / "statement.xml").write_bytes(
+            next_statement(self._answers.account, self._members[10:4410])
+        )
         return path
 
     @cached_property
@@ -184,11 +185,11 @@ class Visit:
 
     @property
     def new_payment(self) -> str:
-        return str(self._post(MEMBER, "/payments", **self.order)["id"])
+        return str(self._post(MEMBER, "/payments", **self.order)["transaction_id"])
 
     @property
     def new_authorization(self) -> str:
-        return str(self._post(MEMBER, "/authorizations", **self.order)["id"])
+        return str(self._post(MEMBER, "/authorizations", **self.order)["transaction_id"])
 
     @property
     def new_request(self) -> str:
