@@ -21,7 +21,7 @@ from nodes.gateway.services.events import feed as events
 from nodes.gateway.services.payments import expiry, request_codec, views
 from nodes.gateway.services.payments.codec import payment_to_proto
 from nodes.presentation import explain
-from nodes.storage.kind_conditions import IS_NOT_REQUEST, IS_OPEN, sql_list
+from nodes.storage.kind_conditions import IS_ITEMIZED, IS_NOT_REQUEST, IS_OPEN, sql_list
 from nodes.web.customers.app import create_app
 from nodes.web.staff.app import ALL_SCREENS
 from nodes.web.staff.money import accounts as account_pages
@@ -131,7 +131,7 @@ def test_the_constraints_and_indexes_of_a_schema_agree_with_the_table(store, nod
     sql = re.sub("--.*", "", "".join(path.read_text() for path in sorted(folder.glob("*.sql"))))
     conditions = re.findall(r"\bkind (?:(?:NOT )?IN \(.*?\)|(?:[<>=!]+|(?:NOT )?BETWEEN) \d+)", sql)
     is_funding = f"kind IN {sql_list(kinds.ACCOUNT_OPERATIONS & kinds.TRANSFERS)}"
-    indexed = {IS_OPEN, IS_NOT_REQUEST, is_funding} if node == "gateway" else set()
+    indexed = {IS_OPEN, IS_NOT_REQUEST, IS_ITEMIZED, is_funding} if node == "gateway" else set()
     # Each other list replaces the one before it, in the CHECK constraint on the amount 0.
     lists = [condition for condition in conditions if condition.startswith("kind IN") and condition not in indexed]
     allowed = kinds.MAY_BE_ZERO if node == "gateway" else kinds.MAY_BE_ZERO - kinds.GATEWAY_ONLY
