@@ -366,6 +366,9 @@ async def test_no_read_scans_a_table_that_has_grown_since_it_was_planned(postgre
             await store.window_turnover("", "c", 10, 20), await store.turnover_until(["b"], 20)
             await store.books.find_funding_step("B", 0, 9000), await store.books.sum_paid_in_and_out("B", 0, 9000)
             await store.books.sum_funding(FundingScope("B", 0, 9000, 0, [], []))
+            await store.books.list_funding_of("B", 0, 9000, ["b"], [1])
+            await store.books.sum_refunds_and_withdrawals(["a1", "b"], 50, 55)
+            await store.books.list_movements([Kind.PAYMENT, Kind.REFUND], range(50, 55), range(2**62))
             await store.read_follow_ons((ID, "a"), 5), await store.due_decisions(9000, ["A", "B"], 5)
             await store.commit(GatewayChanges([decision(next(sequences), kind=Kind.VOID, reference=(ID, "a"))]))
         else:
